@@ -183,9 +183,10 @@ impl Explorer {
     /// Accepts the finding with this [name](Finding::name), so that it no longer fails the search.
     /// Calls add up. The report lists the names that no finding has.
     ///
-    /// The report also gives each name with the triggers of its runs, as in
+    /// The report suggests each name with the triggers of its runs, as in
     /// `NAME@create-secrets+patch-services`. That form accepts only those runs, so a second bug
-    /// that does the same damage after another request is still a finding.
+    /// that does the same damage after another request is still a finding. A bare name accepts
+    /// that damage after any trigger.
     pub fn with_accepted_finding(mut self, name: impl Into<String>) -> Self {
         self.accepted.0.insert(name.into());
         self

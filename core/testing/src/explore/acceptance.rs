@@ -1,18 +1,19 @@
-//! The findings that the user knows of.
+//! Accepted findings, which are reported but do not fail a search.
 //!
-//! Two bugs that do exactly the same damage cannot be told from one bug with several triggers. So
-//! an entry may list the triggers that it covers, as in `NAME@create-secrets+patch-services`.
+//! A finding's name describes the damage, so two bugs can share it. An entry of the form
+//! `NAME@create-secrets+patch-services` therefore accepts a run only if all its triggers are listed.
+//! Reports always suggest that form. A bare `NAME` accepts every run with that name.
 
 use std::collections::BTreeSet;
 
-/// The requests or objects that the steps of a run have met, each as words joined by hyphens.
+/// The requests, objects or fields that a run disturbed, such as `create-secrets`.
 pub(super) type Triggers = BTreeSet<String>;
 
-/// The entries of `with_accepted_finding`.
+/// The entries that were passed to `with_accepted_finding`.
 #[derive(Clone, Default)]
 pub(super) struct Acceptance(pub(super) BTreeSet<String>);
 
-/// The key under which the symptoms of many runs become one finding.
+/// The key that groups runs into findings. Accepted runs are grouped apart from the others.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FindingKey {
     pub(super) name: String,
@@ -20,6 +21,7 @@ pub(super) struct FindingKey {
 }
 
 impl Acceptance {
+    /// Returns the key of a run that has the symptom `name` after `triggers`.
     pub(super) fn key(&self, name: &str, triggers: &Triggers) -> FindingKey {
         let known = self.triggers_of(name);
         let are_known = !triggers.is_empty() && triggers.is_subset(&known);
@@ -29,15 +31,7 @@ impl Acceptance {
         }
     }
 
-    /// Returns the entry to add for a finding. It lists triggers if the user has done so.
-    pub(super) fn suggestion(&self, name: &str, triggers: &Triggers) -> String {
-        if self.triggers_of(name).is_empty() {
-            return name.to_owned();
-        }
-        entry(name, triggers)
-    }
-
-    /// Returns the entries, with one for each trigger of a list.
+    /// Returns the entries, with `NAME@a+b` split into `NAME@a` and `NAME@b`.
     pub(super) fn single_entries(&self) -> Vec<String> {
         let mut singles = vec![];
         for entry in &self.0 {
@@ -51,6 +45,7 @@ impl Acceptance {
         singles
     }
 
+    /// Returns the triggers that any entry lists for `name`.
     fn triggers_of(&self, name: &str) -> Triggers {
         let lists = self
             .0
@@ -63,6 +58,7 @@ impl Acceptance {
     }
 }
 
+/// Formats the entry that accepts `name` after `triggers`. A finding of the undisturbed run has none.
 pub(super) fn entry(name: &str, triggers: &Triggers) -> String {
     if triggers.is_empty() {
         return name.to_owned();

@@ -27,6 +27,8 @@ pub struct Exploration {
     accepted: Vec<Finding>,
     /// The accepted names that no finding has.
     pub(super) unmet: Vec<String>,
+    /// The entries with triggers that can replace the bare names which were accepted.
+    narrower_entries: Vec<String>,
     pub(super) coverage: Vec<Coverage>,
     pub(super) untested: Vec<String>,
     pub(super) varying_fields: Vec<String>,
@@ -67,7 +69,9 @@ pub struct Finding {
     pub(super) second_run: Option<String>,
     pub(super) is_confirmed: bool,
     timeline: String,
-    hints: Vec<String>,
+    ignore_hint: Option<String>,
+    accept_hint: Option<String>,
+    replay_hint: Option<String>,
 }
 
 impl Exploration {
@@ -131,6 +135,7 @@ impl Exploration {
             findings: vec![],
             accepted: vec![],
             unmet: explorer.accepted.single_entries(),
+            narrower_entries: vec![],
             coverage: coverage.collect(),
             untested: vec![],
             varying_fields: vec![],
@@ -187,6 +192,18 @@ impl Exploration {
         }
     }
 
+    /// Adds the advice on accepting each finding, which needs the triggers of all its runs.
+    pub(super) fn suggest_entries(&mut self, explorer: &Explorer) {
+        for finding in &mut self.findings {
+            finding.accept_hint = Some(explorer.hint(Hint::Accept(&finding.entry())));
+        }
+        for finding in &self.accepted {
+            if explorer.accepted.0.contains(finding.name()) && !finding.triggers.is_empty() {
+                self.narrower_entries.push(finding.entry());
+            }
+        }
+    }
+
     fn mark_met(&mut self, name: &str, triggers: &Triggers) {
         self.unmet.retain(|entry| match entry.split_once('@') {
             Some((own, trigger)) => own != name || !triggers.contains(trigger),
@@ -204,18 +221,20 @@ impl Exploration {
         for (index, finding) in findings.iter().enumerate() {
             writeln!(f, "\n{}. {finding}", index + 1)?;
         }
+        for finding in self.findings.iter().skip(findings.len()) {
+            section(
+                f,
+                &format!("\n{}", finding.name()),
+                finding.accept_hint.as_slice(),
+            )?;
+        }
 
         let accepted = Vec::from_iter(self.accepted.iter().map(Finding::causes));
         section(f, "\naccepted findings", &accepted)?;
-        let all = self.findings.iter().chain(&self.accepted);
-        let triggered = all.filter(|finding| !finding.triggers.is_empty());
-        let entries = Vec::from_iter(
-            triggered.map(|finding| acceptance::entry(finding.name(), &finding.triggers)),
-        );
         section(
             f,
-            "\nnames that accept only the triggers seen here",
-            &entries,
+            "\na name without triggers can hide a second bug, so accept these instead",
+            &self.narrower_entries,
         )?;
         section(f, "\naccepted names that no finding has", &self.unmet)?;
         section(f, "\nruns that took effect", &self.coverage_lines())?;
@@ -304,6 +323,10 @@ impl Finding {
         &self.message
     }
 
+    fn entry(&self) -> String {
+        acceptance::entry(self.name(), &self.triggers)
+    }
+
     /// Returns its name with the steps of its runs, since a second bug may have the same name.
     fn causes(&self) -> String {
         let mut text = format!("{}, after {:?}", self.name(), self.steps);
@@ -315,6 +338,9 @@ impl Finding {
                 "\n    and in {} more runs",
                 self.repeats.len() - LISTED_REPEATS
             );
+        }
+        if !self.triggers.is_empty() {
+            text += &format!("\n    with its triggers: {}", self.entry());
         }
         text
     }
@@ -328,24 +354,22 @@ impl Finding {
     ) -> Self {
         let steps = Vec::from_iter(plan.iter().map(ToString::to_string));
         let key = explorer.accepted.key(&symptom.name, &record.triggers);
-        let entry = explorer.accepted.suggestion(&key.name, &record.triggers);
+        let accept_hint = if plan.is_empty() {
+            explorer.hint(Hint::Accept(&key.name))
+        } else {
+            "The end of the report shows how to accept it.".to_owned()
+        };
         let field = symptom.field.as_ref();
-        let hints = [
-            field.map(|(kind, pointer)| Hint::IgnoreField { kind, pointer }),
-            (!key.is_accepted).then_some(Hint::Accept(&entry)),
-            (!steps.is_empty()).then_some(Hint::Replay(&steps)),
-        ];
         let timeline =
             (!plan.is_empty()).then(|| timeline::render(&undisturbed.trace, &record.trace));
 
         Self {
+            ignore_hint: field
+                .map(|(kind, pointer)| explorer.hint(Hint::IgnoreField { kind, pointer })),
+            accept_hint: (!key.is_accepted).then_some(accept_hint),
+            replay_hint: (!steps.is_empty()).then(|| explorer.hint(Hint::Replay(&steps))),
             key,
             triggers: record.triggers.clone(),
-            hints: hints
-                .into_iter()
-                .flatten()
-                .map(|hint| explorer.hint(hint))
-                .collect(),
             steps,
             disturbances: kinds_of(plan).into_iter().collect(),
             hits: record.hits.clone(),
@@ -394,7 +418,8 @@ impl fmt::Display for Finding {
         if self.steps.is_empty() {
             writeln!(f, "Every run shows it, without a disturbance.")?;
         }
-        f.write_str(&self.hints.join("\n"))
+        let hints = [&self.ignore_hint, &self.accept_hint, &self.replay_hint];
+        f.write_str(&Vec::from_iter(hints.into_iter().filter_map(Option::as_deref)).join("\n"))
     }
 }
 

@@ -28,7 +28,7 @@ pub struct Progress {
 pub enum Hint<'a> {
     /// The way to replay these steps.
     Replay(&'a [String]),
-    /// The way to accept the finding with this name.
+    /// The way to accept a finding by this entry, which is its name with its triggers.
     Accept(&'a str),
     /// The way to leave a field out of the comparison.
     IgnoreField {

@@ -70,6 +70,7 @@ pub(super) fn run(explorer: &Explorer) -> Result<Exploration, Failure> {
     let mut exploration = search.exploration;
     exploration.untested = search.gaps.describe(explorer, &baseline.record);
     exploration.varying_fields = baseline.variation().describe();
+    exploration.suggest_entries(explorer);
     Ok(exploration)
 }
 

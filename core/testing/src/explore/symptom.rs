@@ -9,7 +9,7 @@ use super::{
     acceptance::Triggers,
     interceptor::Observations,
     runner::{MIN_RETRIES, Record},
-    step::{Action, Start, Step},
+    step::{Action, Drift, Intrusion, Start, Step},
 };
 use crate::{
     Failure, FailureKind,
@@ -206,7 +206,12 @@ impl Namer {
     pub(super) fn triggers(&self, plan: &[Step], record: &Record) -> Triggers {
         let hits = plan.iter().zip(&record.hits);
         let texts = hits.filter_map(|(step, hit)| Some(self.trigger(step, hit.as_ref()?)));
-        texts.map(|text| hyphenate(&[&text])).collect()
+        let mut triggers = Triggers::from_iter(texts.map(|text| hyphenate(&[&text])));
+        // Otherwise only the bare name would accept this run, and with it all others.
+        if triggers.is_empty() && !plan.is_empty() {
+            triggers.insert("none".to_owned());
+        }
+        triggers
     }
 
     fn trigger(&self, step: &Step, hit: &str) -> String {
@@ -220,6 +225,10 @@ impl Namer {
             {
                 role(hit, &self.owners)
             }
+            Action::Before {
+                intrusion: Intrusion::DeleteOwner(_),
+                ..
+            } => "deleted owner".to_owned(),
             Action::Fail { request, .. }
             | Action::Lose { request }
             | Action::Before { request, .. } => {
@@ -232,7 +241,14 @@ impl Namer {
             Action::Start(Start::Spec(edit)) => edit.pointer.clone(),
             Action::Start(_) | Action::Drift { .. } | Action::RestartStale { .. } => {
                 let resource = words(&step.subject).next().unwrap_or_default();
-                format!("{resource} {}", self.role_in(&step.subject))
+                let field = match &step.action {
+                    Action::Drift {
+                        drift: Drift::Set(edit),
+                        ..
+                    } => edit.pointer.as_str(),
+                    _ => "",
+                };
+                format!("{resource} {} {field}", self.role_in(&step.subject))
             }
         }
     }

@@ -93,3 +93,24 @@ fn name_with_triggers_does_not_accept_the_same_damage_after_another_request() {
         &["no finding has:\n  retry-configmap-b-missing@mended\n\n"],
     );
 }
+
+#[test]
+fn suggested_entry_accepts_all_runs_of_its_finding_and_no_later_bug() {
+    let name = "retry-configmap-b-missing";
+    let entry = format!("{name}@create-configmaps-a+create-configmaps-b");
+    let known = explorer(1, &[&["a", "b"]], 1);
+    let report = known.clone().with_max_runs(2).try_run().unwrap();
+    for text in [report.summary(), report.findings()[0].to_string()] {
+        assert!(text.contains(&format!("({entry:?})")), "{text}");
+    }
+
+    let later = explorer(1, &[&["a", "c", "b"]], 1).with_accepted_finding(&entry);
+    let report = later.with_max_runs(3).try_run().unwrap();
+    assert_reports(
+        &report,
+        &["findings: 1,", &format!("{name}@create-configmaps-c\"")],
+    );
+
+    let bare = known.with_accepted_finding(name).with_max_runs(2).run();
+    assert_reports(&bare, &[&format!("accept these instead:\n  {entry}")]);
+}
