@@ -80,7 +80,7 @@ impl Disturbance {
     }
 
     /// Returns the first word of a finding's name. The kinds that share it expose the same bugs.
-    pub(super) fn family(self) -> &'static str {
+    pub(super) const fn family(self) -> &'static str {
         match self {
             Self::Crash | Self::FailedRequest | Self::LostResponse | Self::Conflict => "retry",
             Self::StaleCache | Self::MissedEvent | Self::StaleRestart => "stale",

@@ -166,7 +166,7 @@ impl<'a> Baseline<'a> {
             .map(|end| self.differences(plan, &self.trial, end));
         let mut differences = Vec::from_iter(differences);
         if differences.iter().any(Vec::is_empty) {
-            return self.unserved_successor(plan, &outcome.ends[0]);
+            return self.unserved_successor(plan, &outcome.ends[0], record);
         }
         let failed = outcome
             .failure
@@ -178,7 +178,7 @@ impl<'a> Baseline<'a> {
             return failed;
         };
         if found.iter().all(Difference::is_of_result) {
-            return self.namer.difference(plan, &found);
+            return self.namer.difference(plan, &found, record);
         }
         if failed.is_none() && self.is_caused_by_haste(plan, &found, outcome.ends.last()?) {
             return None;
@@ -186,11 +186,14 @@ impl<'a> Baseline<'a> {
 
         match self.later() {
             Ok(later) => failed.or_else(|| {
-                self.namer
-                    .difference(plan, &self.differences(plan, later, outcome.ends.last()?))
+                self.namer.difference(
+                    plan,
+                    &self.differences(plan, later, outcome.ends.last()?),
+                    record,
+                )
             }),
             Err(failure) => {
-                let mut symptom = self.namer.difference(plan, &found)?;
+                let mut symptom = self.namer.difference(plan, &found, record)?;
                 symptom.message = format!(
                     "{}\nIt may pass with time. That was not checked, because the undisturbed run \
                      fails when it is continued:\n  {}",
@@ -242,7 +245,12 @@ impl<'a> Baseline<'a> {
     }
 
     /// Checks that an owner which was created again has left its trace in the scenario's result.
-    fn unserved_successor(&self, plan: &[Step], end: &Trial<Returned>) -> Option<Symptom> {
+    fn unserved_successor(
+        &self,
+        plan: &[Step],
+        end: &Trial<Returned>,
+        record: &Record,
+    ) -> Option<Symptom> {
         let step = plan
             .iter()
             .find(|step| step.disturbance() == Disturbance::RecreatedOwner)?;
@@ -255,7 +263,7 @@ impl<'a> Baseline<'a> {
         let never = self.reference(&Step::new(&step.subject, Action::Start(Start::Never)))?;
         in_result(&never)
             .is_none()
-            .then(|| self.namer.difference(plan, &[difference]))?
+            .then(|| self.namer.difference(plan, &[difference], record))?
     }
 
     /// Compares a deletion in mid-reconcile with a run in which the owner never exists, and with
@@ -303,12 +311,14 @@ impl<'a> Baseline<'a> {
             found.retain(|found| found.change == Change::Extra && found.pointer.is_empty());
         }
         if !found.iter().all(Difference::is_of_result)
-            && let Ok(later) = self.run(plan, Ending::Late).0.into_end()
+            && let (outcome, continued) = self.run(plan, Ending::Late)
+            && let Ok(later) = outcome.into_end()
         {
             let lasting = self.differences(plan, &at_rest, &later);
             found.retain(|difference| lasting.iter().any(|other| other.overlaps(difference)));
+            return self.namer.difference(plan, &found, &continued);
         }
-        self.namer.difference(plan, &found)
+        self.namer.difference(plan, &found, record)
     }
 
     fn reference(&self, step: &Step) -> Option<End> {

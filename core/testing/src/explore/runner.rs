@@ -267,6 +267,7 @@ impl Run {
         if matches!(ended, Some(Err(_) | Ok(Err(_)))) {
             let record = &mut lock(probe).record;
             record.has_scenario_failed = true;
+            record.duration = c.env().now().0;
             record.timeout = interceptor.recent_timeout();
             interceptor.excuse_failure();
         }

@@ -3,10 +3,14 @@
 //! A name depends on the family of the disturbance and on the place of the damage, which for a
 //! timeout includes the writes that keep failing and the object that was skipped. It never depends
 //! on values, times, the position of a step or the order of the search.
+//!
+//! An operator that cannot get past a 404 or a 409 has one bug, whether a fault or an early deletion
+//! led there. Such runs are named after that request, and all belong to the family `retry`.
 
 use super::{
     Disturbance,
     acceptance::Triggers,
+    candidates::has_effect,
     interceptor::Observations,
     runner::{MIN_RETRIES, Record},
     step::{Action, Drift, Intrusion, Start, Step},
@@ -14,7 +18,7 @@ use super::{
 use crate::{
     Failure, FailureKind,
     crash_points::{Change, Difference, overlap, shorten},
-    faults::Trace,
+    faults::{Trace, TracedRequest},
     requests::MOCK_GROUP,
 };
 use luthier_env::Rng;
@@ -22,6 +26,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 /// The words of a longer text are followed by its hash.
 const MAX_NAME_WORDS: usize = 5;
+const RETRY: &str = Disturbance::FailedRequest.family();
 
 #[derive(Clone, Debug)]
 pub(super) struct Symptom {
@@ -48,6 +53,8 @@ pub(super) struct Namer {
     owner_kinds: Vec<String>,
     creations: Vec<Creation>,
     observed: Arc<Observations>,
+    /// The requests that end in failure even without a disturbance.
+    usual_failures: BTreeSet<String>,
 }
 
 /// An object that a process has created.
@@ -94,7 +101,10 @@ impl Namer {
         Self {
             creations: creations(&undisturbed.trace, &names),
             observed: undisturbed.observed.clone(),
-
+            usual_failures: undisturbed
+                .failure_streaks()
+                .map(|(last, _)| last.summary.clone())
+                .collect(),
             children: children
                 .iter()
                 .map(|child| (child.kind().to_owned(), role(child.fixed_name(), &names)))
@@ -104,7 +114,12 @@ impl Namer {
         }
     }
 
-    pub(super) fn difference(&self, plan: &[Step], found: &[Difference]) -> Option<Symptom> {
+    pub(super) fn difference(
+        &self,
+        plan: &[Step],
+        found: &[Difference],
+        record: &Record,
+    ) -> Option<Symptom> {
         // The operator's own objects are nearer to the cause than what the cluster derives from
         // them. Wherever a reconcile is cut short, the object that it creates last is among the lost.
         let chief = found.iter().rev().max_by_key(|difference| {
@@ -120,8 +135,10 @@ impl Namer {
         })?;
 
         let kind = leading_kind(plan);
+        let obstacle = self.obstacle(plan, record);
+        let is_like_fault = kind.is_fault() || obstacle.is_some();
         // One mistake in the handling of updates shows in whichever field was changed.
-        let role = if kind.is_fault() {
+        let role = if is_like_fault {
             role(chief.name(), &self.owners)
         } else {
             String::new()
@@ -135,16 +152,15 @@ impl Namer {
         };
         let entry = self
             .last_edited_entry(chief, found)
-            .filter(|_| kind.is_fault());
-        let name: &[&str] = if chief.is_of_result() {
-            &[family(plan), "result"]
-        } else {
-            &[
-                family(plan),
-                chief.kind(),
-                &role,
-                entry.as_deref().unwrap_or(damage),
-            ]
+            .filter(|_| is_like_fault);
+        let damage = entry.as_deref().unwrap_or(damage);
+        let name: &[&str] = match &obstacle {
+            // A run that differs only in its result is not continued, so its retries are unknown.
+            _ if found.iter().all(Difference::is_of_result) => &[family(plan), "result"],
+            Some(obstacle) if chief.is_of_result() => &[RETRY, "result", obstacle],
+            Some(obstacle) => &[RETRY, chief.kind(), &role, damage, obstacle],
+            None if chief.is_of_result() => &[family(plan), "result"],
+            None => &[family(plan), chief.kind(), &role, damage],
         };
 
         let reference = match kind {
@@ -186,7 +202,11 @@ impl Namer {
             (FailureKind::Stall, _) => format!("{family} stall"),
             (FailureKind::TimeLimit, _) => format!("{family} time limit"),
             (_, Some(wait)) => {
-                let mut wait = without(wait, &self.owners) + &stuck_writes(record);
+                let (family, requests) = match self.obstacle(plan, record) {
+                    Some(obstacle) => (RETRY, obstacle),
+                    None => (family, stuck_writes(record)),
+                };
+                let mut wait = without(wait, &self.owners) + &requests;
                 if leading_kind(plan).is_fault() {
                     wait.extend(self.skipped_creation(&record.trace));
                 }
@@ -200,6 +220,37 @@ impl Namer {
             symptom.kind = SymptomKind::Stall;
         }
         symptom
+    }
+
+    /// Names the request at which the operator's retries end, if it gets a 404 or a 409.
+    fn obstacle(&self, plan: &[Step], record: &Record) -> Option<String> {
+        // The other kinds change the content of objects, which takes the operator to other code.
+        let kind = leading_kind(plan);
+        if !kind.is_fault() && kind != Disturbance::DeletedOwner {
+            return None;
+        }
+
+        let last = record
+            .trace
+            .requests
+            .iter()
+            .rfind(|it| is_reconcile_step(it))?;
+        let mut streaks = record.failure_streaks();
+        let (_, attempts) = streaks.find(|(other, _)| std::ptr::eq(*other, last))?;
+        let status = last.status.filter(|status| matches!(status, 404 | 409))?;
+        // A long backoff allows few attempts, but the last of them is late in the run.
+        let is_retried =
+            attempts >= MIN_RETRIES || attempts > 1 && last.time >= record.duration / 3;
+        if !is_retried || self.usual_failures.contains(&last.summary) {
+            return None;
+        }
+        let info = &last.info;
+        Some(format!(
+            "{} {} {} {status}",
+            info.verb,
+            info.resource,
+            self.role_in(&info.name)
+        ))
     }
 
     /// Names what each step of a run has met, without its position, which depends on the seed.
@@ -302,6 +353,15 @@ impl Namer {
         let skipped = firsts[..reached].iter().rfind(|it| is_lost(it))?;
         Some(format!(" {} {}", skipped.resource, skipped.role))
     }
+}
+
+/// Returns false for the requests that go on after a reconcile has failed: those of caches and
+/// elections, reports of the error, and the reads with which the next attempt starts.
+fn is_reconcile_step(request: &TracedRequest) -> bool {
+    let is_routine =
+        request.is_event || request.info.resource == "leases" || request.status.is_none();
+    let is_change = has_effect(request) && request.info.subresource != "status";
+    !is_routine && (is_change || !request.is_success())
 }
 
 fn creations(trace: &Trace, owners: &[String]) -> Vec<Creation> {

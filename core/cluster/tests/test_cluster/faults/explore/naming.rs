@@ -1,6 +1,9 @@
 //! The grouping of runs into findings, and the reach of an accepted name.
 
-use super::{api_only, assert_reports, names};
+use super::{
+    actors::{Page, page},
+    api_only, assert_reports, names,
+};
 use crate::fixtures::config_map;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client, api::Patch};
@@ -113,4 +116,67 @@ fn suggested_entry_accepts_all_runs_of_its_finding_and_no_later_bug() {
 
     let bare = known.with_accepted_finding(name).with_max_runs(2).run();
     assert_reports(&bare, &[&format!("accept these instead:\n  {entry}")]);
+}
+
+/// Its clean-up fails if one of the ConfigMaps is gone already.
+async fn reconcile_strictly(client: &Client) -> Result {
+    let pages = Api::<Page>::default_namespaced(client.clone());
+    let maps = Api::<ConfigMap>::default_namespaced(client.clone());
+    let set_finalizers =
+        |names: &[&str]| Patch::Merge(json!({ "metadata": { "finalizers": names } }));
+    for page in pages.list(&Default::default()).await? {
+        if page.metadata.deletion_timestamp.is_some() {
+            for name in ["a", "b"] {
+                maps.delete(name, &Default::default()).await?;
+            }
+            pages
+                .patch("shop", &Default::default(), &set_finalizers(&[]))
+                .await?;
+        } else if page.metadata.finalizers.is_none() {
+            pages
+                .patch(
+                    "shop",
+                    &Default::default(),
+                    &set_finalizers(&["example.com/maps"]),
+                )
+                .await?;
+            for name in ["a", "b"] {
+                maps.create(&Default::default(), &config_map(name, 1))
+                    .await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn clean_up_that_is_stuck_on_a_404_has_one_name_after_a_fault_and_an_early_deletion() {
+    for awaits_deletion in [true, false] {
+        let explorer = api_only().with_timeout(secs(100)).explore(async move |c| {
+            c.install::<Page>().await?;
+            c.apply_object(&page("open")).await?;
+            c.process_with_env("op", Identity::admin(), |env, client| async move {
+                for _ in 0..1000 {
+                    drop(reconcile_strictly(&client).await);
+                    env.sleep(secs(25)).await;
+                }
+            });
+            c.sleep(secs(5)).await;
+            c.api::<Page>().delete("shop", &Default::default()).await?;
+            if awaits_deletion {
+                c.until_gone::<Page>("shop").await?;
+            }
+            Ok(())
+        });
+        let name_after = |steps: &[&str]| {
+            let report = explorer.clone().replay(steps.to_vec()).try_run().unwrap();
+            names(&report)[0].to_owned()
+        };
+
+        let deletion = "op: delete pages.example.com default/shop before create configmaps #1";
+        assert_eq!(
+            name_after(&["op: lose response to delete configmaps #2"]),
+            name_after(&[deletion, "op: crash before write 2"])
+        );
+    }
 }
