@@ -26,6 +26,7 @@ mod step;
 mod symptom;
 mod timeline;
 mod timing;
+mod tolerance;
 
 pub use disturbance::Disturbance;
 pub use findings::{Coverage, Exploration, Finding};
@@ -77,7 +78,8 @@ impl Builder {
     ///    requests that only a disturbed run sent are made to fail, and random faults that were
     ///    harmless alone are combined.
     /// 3. A run shows a bug if it fails, if it breaks an [invariant](TestCluster::always), if RBAC
-    ///    refuses a request, or if it ends in another state than the undisturbed run. The states
+    ///    refuses a request that the process needs, or if it ends in another state than the
+    ///    undisturbed run. The states
     ///    are compared as by [`each_crash_point`](Self::each_crash_point), but a difference in the
     ///    objects that is gone 22 virtual minutes later does not count. Where the search acts as
     ///    another client, a run shows a bug if a child is not repaired, if a foreign finalizer or

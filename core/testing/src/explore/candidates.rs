@@ -242,7 +242,7 @@ pub(super) fn numbered(trace: &Trace) -> impl Iterator<Item = (&TracedRequest, N
     })
 }
 
-fn kind_of(traced: &TracedRequest) -> RequestKind {
+pub(super) fn kind_of(traced: &TracedRequest) -> RequestKind {
     let info = &traced.info;
     (traced.actor.clone(), info.verb.clone(), resource_of(info))
 }

@@ -5,12 +5,12 @@ use super::{
     interceptor::Verdict,
     log::clip,
     rights,
-    runner::{MIN_RETRIES, Record},
+    runner::{MIN_RETRIES, Record, Run},
     step::{Action, Start, Step},
     symptom::role,
 };
 use crate::{
-    Failure,
+    Failure, FailureKind,
     faults::{Gap, TracedRequest},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +28,7 @@ pub(super) struct Gaps {
     refusals: BTreeMap<String, String>,
     /// A line for each request that only a disturbed run has retried to its end.
     retries: BTreeMap<String, String>,
+    tolerated_rights: BTreeSet<String>,
     lines: BTreeSet<String>,
 }
 
@@ -38,6 +39,12 @@ impl Gaps {
 
     pub(super) fn add_run(&mut self, plan: &[Step], record: &Record, has_symptom: bool) {
         self.of_programs.extend(record.gaps.iter().cloned());
+        self.tolerated_rights.extend(
+            record
+                .tolerated_rights
+                .iter()
+                .map(rights::describe_tolerated),
+        );
         let Some(step) = plan.first() else {
             return;
         };
@@ -72,7 +79,7 @@ impl Gaps {
 
     /// Returns the lines of the report.
     pub(super) fn describe(mut self, explorer: &Explorer, undisturbed: &Record) -> Vec<String> {
-        self.of_programs.extend(undisturbed.gaps.iter().cloned());
+        self.add_run(&[], undisturbed, false);
         let mut retries = vec![];
         for (last, attempts) in failing_requests(undisturbed) {
             self.retries.remove(&last.summary);
@@ -101,6 +108,7 @@ impl Gaps {
                 "the requests and watch events after the first 10,000".to_owned(),
             ]);
         }
+        sorts.push(self.tolerated_rights.into_iter().collect());
         sorts.push(self.lines.into_iter().collect());
         sorts
             .into_iter()
@@ -161,11 +169,31 @@ pub(super) fn explain(mut failure: Failure, explorer: &Explorer, record: &Record
         MAX_LINES_OF_A_SORT,
     );
     if !missing.is_empty() {
-        failure = failure.with_leading_cause(&missing.join("\n"));
+        failure = if fails_with_all_rights(explorer, &failure) {
+            let note = "RBAC refused requests, but the run also fails with all rights:";
+            failure.with_note(&format!("{note}\n  {}", missing.join("\n  ")))
+        } else {
+            failure.with_leading_cause(&missing.join("\n"))
+        };
     }
 
     let lines = record.gaps.iter().map(|gap| gap_line(gap, explorer));
     lines.fold(failure, |failure, line| failure.with_note(&line))
+}
+
+fn fails_with_all_rights(explorer: &Explorer, failure: &Failure) -> bool {
+    // The thread of a stalled run may spin for ever, so no further run is risked.
+    if failure.kind() == FailureKind::Stall {
+        return false;
+    }
+    let run = Run {
+        withheld_rights: Some(rights::Names::new()),
+        ..Run::undisturbed(explorer)
+    };
+    let (outcome, _) = run.execute();
+    outcome
+        .failure
+        .is_some_and(|other| other.message().lines().next() == failure.message().lines().next())
 }
 
 /// Describes the error that a process has logged most often, and still from the line `recent`.
@@ -207,7 +235,7 @@ fn failing_requests(record: &Record) -> Vec<(&TracedRequest, usize)> {
                 && last.time >= record.duration / 2
                 && last.info.verb != "delete"
         }
-        Some(_) => true,
+        Some(_) => rights::lacked_by(last).is_none_or(|right| !record.tolerates(&right)),
     };
     record.failure_streaks().filter(is_endless).collect()
 }
@@ -216,8 +244,13 @@ fn retry_line(last: &TracedRequest, attempts: usize) -> String {
     let status = last
         .status
         .map_or("no response".to_owned(), |status| status.to_string());
+    let outcome = if attempts >= MIN_RETRIES {
+        "never gets past"
+    } else {
+        "has no success with"
+    };
     let line = format!(
-        "{:?} never gets past {} (attempts: {attempts}): {status} {}",
+        "{:?} {outcome} {} (attempts: {attempts}): {status} {}",
         last.actor, last.summary, last.message
     );
     line.trim_end().to_owned()

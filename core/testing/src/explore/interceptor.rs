@@ -6,6 +6,7 @@ mod children;
 mod deletion;
 mod detour;
 mod foreign;
+mod grants;
 mod stale;
 
 pub(crate) use deletion::Wait;
@@ -14,6 +15,8 @@ use super::{
     Disturbance,
     candidates::{RequestKind, count},
     objects::{Accepted, Target, Written},
+    rights,
+    runner::Run,
     step::{Action, Intrusion, NthRequest, Step},
     symptom::Symptom,
     timing::{DELETION_DELAY, POLL_INTERVAL},
@@ -52,6 +55,8 @@ pub(crate) struct Interceptor {
     undisturbed: Arc<Observations>,
     /// The phases whose write is put off by [`DELETION_DELAY`].
     delayed_phases: Vec<usize>,
+    /// See [`Run::withheld_rights`].
+    withheld_rights: Option<rights::Names>,
     /// Cancelled when the rest of the scenario is not needed.
     pub(super) cut: Cancel,
     state: Mutex<State>,
@@ -126,21 +131,17 @@ impl TestCluster {
 
 impl Interceptor {
     /// Starts the trace of `cluster`, and hooks into its clients.
-    pub(super) fn install(
-        cluster: &TestCluster,
-        plan: &[Step],
-        undisturbed: Arc<Observations>,
-        delayed_phases: Vec<usize>,
-    ) -> Arc<Self> {
+    pub(super) fn install(cluster: &TestCluster, run: &Run) -> Arc<Self> {
         let this = Arc::new(Self {
             client: cluster.client(),
             cluster: cluster.downgrade(),
             env: cluster.env().clone(),
             pace: cluster.pace(),
             traffic: cluster.faults().traffic().clone(),
-            plan: plan.to_vec(),
-            undisturbed,
-            delayed_phases,
+            plan: run.plan.clone(),
+            undisturbed: run.undisturbed.clone(),
+            delayed_phases: run.delayed_phases.clone(),
+            withheld_rights: run.withheld_rights.clone(),
             cut: Cancel::new(),
             state: Mutex::default(),
         });

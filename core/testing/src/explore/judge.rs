@@ -84,21 +84,21 @@ impl<'a> Baseline<'a> {
             trial.check_equal(&again, &inherent, explorer.builder.crash_seed(), &remedy)?;
         }
 
-        Ok(Self {
+        let refused = rights::missing(&record.trace);
+        let mut baseline = Self {
             explorer,
             trial: Arc::new(trial),
             namer: Namer::new(&record),
-            missing_rights: rights::missing(&record.trace)
-                .into_iter()
-                .map(|right| right.name)
-                .collect(),
+            missing_rights: rights::names(&refused),
             record,
             inherent: Arc::new(inherent),
             learned: OnceLock::new(),
             later: OnceLock::new(),
             unhurried: OnceLock::new(),
             references: Mutex::default(),
-        })
+        };
+        baseline.record.tolerated_rights = baseline.tolerated(&[], &baseline.record, &refused);
+        Ok(baseline)
     }
 
     /// Returns what has been learned so far.
@@ -113,20 +113,54 @@ impl<'a> Baseline<'a> {
     }
 
     pub(super) fn judge(&self, plan: &[Step]) -> Judged {
+        let (symptom, mut record) = self.judge_run(plan, None);
+        record.tolerated_rights = self.record.tolerated_rights.clone();
+        if matches!(record.verdict, Some(Verdict::Void(_)))
+            || symptom.as_ref().is_some_and(Symptom::is_stall)
+        {
+            let symptoms = Vec::from_iter(symptom);
+            return Judged { symptoms, record };
+        }
+
+        let mut symptoms = rights::missing(&record.trace);
+        symptoms.retain(|right| !self.missing_rights.contains(&right.name));
+        let tolerated = self.tolerated(plan, &record, &symptoms);
+        record.tolerated_rights.extend(tolerated);
+        symptoms.retain(|right| !record.tolerates(right));
+
+        match (symptoms.first_mut(), symptom) {
+            (Some(right), Some(other)) if self.is_caused_by_refusal(plan, &other) => {
+                right.message = format!("{}\nIn that run, {}", right.message, other.message);
+            }
+            (_, symptom) => symptoms.extend(symptom),
+        }
+        Judged { symptoms, record }
+    }
+
+    /// Returns whether `symptom` is gone once the rights that only this run lacks are granted.
+    fn is_caused_by_refusal(&self, plan: &[Step], symptom: &Symptom) -> bool {
+        let (remaining, _) = self.judge_run(plan, Some(self.missing_rights.clone()));
+        remaining.is_none_or(|other| other.name != symptom.name)
+    }
+
+    /// Makes a run of `plan`, and returns its symptom apart from missing rights.
+    fn judge_run(
+        &self,
+        plan: &[Step],
+        withheld_rights: Option<rights::Names>,
+    ) -> (Option<Symptom>, Record) {
         let deletion = plan.iter().find_map(Step::references);
         let ending = match deletion {
             Some(_) => Ending::Prompt,
             None => self.until_equal(plan),
         };
-        let (outcome, mut record) = self.run(plan, ending);
+        let run = Run {
+            withheld_rights,
+            ..self.prepare(plan, ending)
+        };
+        let (outcome, mut record) = run.execute();
         record.triggers = self.namer.triggers(plan, &record);
         let symptom = match (&record.verdict, deletion) {
-            (Some(Verdict::Void(_)), _) => {
-                return Judged {
-                    symptoms: vec![],
-                    record,
-                };
-            }
             (Some(Verdict::Bug(symptom)), _) => Some(symptom.clone()),
             (Some(_), _) => None,
             (None, Some(references)) => {
@@ -134,17 +168,7 @@ impl<'a> Baseline<'a> {
             }
             (None, None) => self.judge_end(plan, outcome, &record),
         };
-
-        let mut symptoms = rights::missing(&record.trace);
-        symptoms.retain(|right| !self.missing_rights.contains(&right.name));
-        // A refused request explains whatever else has gone wrong.
-        match (symptoms.first_mut(), symptom) {
-            (Some(right), Some(other)) if !other.is_stall() => {
-                right.message = format!("{}\nIn that run, {}", right.message, other.message);
-            }
-            (_, symptom) => symptoms.extend(symptom),
-        }
-        Judged { symptoms, record }
+        (symptom, record)
     }
 
     /// Returns the ending that continues a run for as long as it differs.
@@ -334,7 +358,12 @@ impl<'a> Baseline<'a> {
     }
 
     /// Compares two ends. If randomness could explain a difference, it first learns about that.
-    fn differences(&self, plan: &[Step], expected: &End, end: &Trial<Returned>) -> Vec<Difference> {
+    pub(super) fn differences(
+        &self,
+        plan: &[Step],
+        expected: &Trial<Returned>,
+        end: &Trial<Returned>,
+    ) -> Vec<Difference> {
         let comparison = self.comparison(plan);
         let found = comparison.differences(expected, end, &self.inherent);
         let has = |change| found.iter().any(|difference| difference.change == change);
@@ -388,6 +417,10 @@ impl<'a> Baseline<'a> {
     }
 
     fn run(&self, plan: &[Step], ending: Ending) -> (Outcome, Record) {
+        self.prepare(plan, ending).execute()
+    }
+
+    pub(super) fn prepare(&self, plan: &[Step], ending: Ending) -> Run {
         let undisturbed = self.record.observed.clone();
         Run {
             plan: plan.to_vec(),
@@ -395,7 +428,6 @@ impl<'a> Baseline<'a> {
             undisturbed,
             ..Run::undisturbed(self.explorer)
         }
-        .execute()
     }
 }
 

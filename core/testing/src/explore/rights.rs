@@ -7,8 +7,14 @@ use crate::{
 };
 #[allow(deprecated, reason = "the server's own matching has no other path")]
 use luthier_apiserver::authorization::Rule;
+use luthier_apiserver::request::Info;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+
+const MISSING: &str = "an RBAC right is missing: ";
+
+/// Rights by the names of their findings, such as `rbac-op-list-secrets`.
+pub(super) type Names = BTreeSet<String>;
 
 /// The group and plural of each resource that a cluster serves.
 pub(super) type Resources = BTreeSet<(String, String)>;
@@ -19,21 +25,8 @@ pub(super) fn missing(trace: &Trace) -> Vec<Symptom> {
     for request in &trace.requests {
         let info = &request.info;
         let key = (&request.actor, &info.verb, &info.path);
-        if let Some(right) = refused_right(request) {
-            let verb = right.split(' ').next().unwrap_or_default();
-            let target = if info.is_resource {
-                resource_of(info)
-            } else {
-                info.path.clone()
-            };
-            let message = format!(
-                "an RBAC right is missing: {:?} may not {right}",
-                request.actor
-            );
-            refused.insert(
-                key,
-                Symptom::new(&["rbac", &request.actor, verb, &target], message),
-            );
+        if let Some(right) = lacked_by(request) {
+            refused.insert(key, right);
         } else if request.is_success() {
             // The scenario may bind the role after it has started the process.
             refused.remove(&key);
@@ -46,13 +39,37 @@ pub(super) fn missing(trace: &Trace) -> Vec<Symptom> {
         .collect()
 }
 
-/// Takes the right from the message, since admission answers 403 too, and since an apply that
-/// creates its object needs another verb than its own.
-fn refused_right(request: &TracedRequest) -> Option<&str> {
-    let (_, refusal) = request.message.split_once("User \"")?;
+/// Returns the right for whose lack `request` was refused, if it was.
+pub(super) fn lacked_by(request: &TracedRequest) -> Option<Symptom> {
+    from_refusal(&request.actor, &request.info, &request.message)
+        .filter(|_| request.status == Some(403))
+}
+
+/// Takes the right from the message of a 403, since admission answers 403 too, and since an apply
+/// that creates its object needs another verb than its own.
+pub(super) fn from_refusal(actor: &str, info: &Info, message: &str) -> Option<Symptom> {
+    let (_, refusal) = message.split_once("User \"")?;
     let (_, right) = refusal.split_once("\" cannot ")?;
     let right = right.split_once(": ").map_or(right, |(right, _)| right);
-    (request.status == Some(403)).then_some(right)
+
+    let verb = right.split(' ').next().unwrap_or_default();
+    let target = if info.is_resource {
+        resource_of(info)
+    } else {
+        info.path.clone()
+    };
+    let message = format!("{MISSING}{actor:?} may not {right}");
+    Some(Symptom::new(&["rbac", actor, verb, &target], message))
+}
+
+/// Describes a right that a process does not need in this scenario.
+pub(super) fn describe_tolerated(right: &Symptom) -> String {
+    let refusal = right.message.trim_start_matches(MISSING);
+    format!("{refusal}. It tolerates that: a run with the right went the same way")
+}
+
+pub(super) fn names(rights: &[Symptom]) -> Names {
+    rights.iter().map(|right| right.name.clone()).collect()
 }
 
 /// One verb on one resource that a role grants.

@@ -7,7 +7,7 @@ use super::{
     interceptor::{Interceptor, Observations, Verdict},
     log, rights, specs,
     step::{Action, Step},
-    symptom::leading_kind,
+    symptom::{Symptom, leading_kind},
     timing::{DELETION_DELAY, FIRST_RETRY, PATIENCE, REPAIR_TIME},
 };
 use crate::{
@@ -81,6 +81,8 @@ pub(super) struct Record {
     /// For each step, the write or object that it met, or `None` if it did not take place.
     pub(super) hits: Vec<Option<String>>,
     pub(super) triggers: Triggers,
+    /// The rights that RBAC refused and that made no difference.
+    pub(super) tolerated_rights: Vec<Symptom>,
     pub(super) failed_requests: Vec<String>,
     /// The last lines that the processes logged.
     pub(super) log: Vec<String>,
@@ -119,6 +121,8 @@ pub(super) struct Run {
     pub(super) undisturbed: Arc<Observations>,
     /// The numbers of the scenario's writes that are put off by [`DELETION_DELAY`].
     pub(super) delayed_phases: Vec<usize>,
+    /// If it is set, processes get every right that their roles lack, except these.
+    pub(super) withheld_rights: Option<rights::Names>,
     pub(super) transcript: Transcript,
 }
 
@@ -165,6 +169,10 @@ impl Record {
         streaks.into_values()
     }
 
+    pub(super) fn tolerates(&self, right: &Symptom) -> bool {
+        self.tolerated_rights.iter().any(|it| it.name == right.name)
+    }
+
     pub(super) fn has_taken_effect(&self) -> bool {
         let is_void = matches!(self.verdict, Some(Verdict::Void(_)));
         !is_void && !self.hits.is_empty() && self.hits.iter().all(Option::is_some)
@@ -195,6 +203,7 @@ impl Run {
             ending: Ending::Prompt,
             undisturbed: Arc::default(),
             delayed_phases: vec![],
+            withheld_rights: None,
             transcript: Transcript::default(),
         }
     }
@@ -249,8 +258,7 @@ impl Run {
     }
 
     async fn drive(&self, c: &TestCluster, probe: &Mutex<Probe>) -> Result {
-        let delayed = self.delayed_phases.clone();
-        let interceptor = Interceptor::install(c, &self.plan, self.undisturbed.clone(), delayed);
+        let interceptor = Interceptor::install(c, self);
         lock(probe).interceptor = Some(interceptor.clone());
         lock(probe).log = Some(c.shared().log.clone());
         let faults = self.plan.iter().map(|step| step.arm(c.faults(), c.pace()));

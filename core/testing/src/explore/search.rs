@@ -108,7 +108,9 @@ impl<'a> Search<'a> {
         search.grants.mark_used(&record.trace);
         candidates::for_new_requests(&record.trace, &mut search.known_requests);
         for symptom in rights::missing(&record.trace) {
-            search.report(examiner.finding(&[], &symptom, record));
+            if !record.tolerates(&symptom) {
+                search.report(examiner.finding(&[], &symptom, record));
+            }
         }
         search
     }

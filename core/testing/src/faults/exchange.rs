@@ -114,7 +114,12 @@ async fn exchange(
         Some(Effect::Fail(code)) => injected(code, &call),
         _ => {
             let request = http::Request::from_parts(parts, body.into());
-            let response = match interceptor.clone().filter(|_| !actor.is_process) {
+            let response = match interceptor.clone() {
+                Some(interceptor) if actor.is_process => {
+                    interceptor
+                        .send_for_process(&actor.name, &call, client, request)
+                        .await
+                }
                 Some(interceptor) => interceptor.send_for_scenario(client, request).await,
                 None => client.send(request).await.map_err(BoxError::from),
             };

@@ -3,6 +3,7 @@
 mod actors;
 mod naming;
 mod operator;
+mod refusals;
 mod verdicts;
 
 use super::{api_only, assert_failure};
