@@ -2,6 +2,7 @@
 
 use super::{
     Result, TestCluster,
+    crash_points::Offsets,
     manifest::{Renderings, SharedRenderings},
     node::{MAX_NODES, NodeOptions},
     pace::Pace,
@@ -80,6 +81,7 @@ pub(super) struct Plan {
     pub(super) nodes: Vec<NodeOptions>,
     pub(super) api_only: bool,
     pub(super) pace: Pace,
+    pub(super) offsets: Offsets,
     pub(super) load_balancer: bool,
     pub(super) standard_objects: bool,
     pub(super) shared_caches: bool,
@@ -287,9 +289,11 @@ impl Builder {
             Some(create) => create(&env),
             None => Arc::new(luthier_assembly::kit::memory_store(&env)),
         };
+        plan.offsets.skip_revisions(&*store).await?;
         // The handle exists first, so that a failed or abandoned start leaves nothing running.
         let cluster = TestCluster::new(Shared::new(env, network, store, plan)?, default_timeout);
         cluster.faults().traffic().lock().ignored_fields = self.run.ignored_fields.clone();
+        cluster.faults().traffic().lock().write_delay = self.run.offsets.write_delay;
         Box::pin(cluster.boot()).await?;
         Ok(cluster.with_timeout(self.timeout.unwrap_or(default_timeout)))
     }
@@ -368,6 +372,7 @@ impl Builder {
             nodes,
             api_only: self.api_only,
             pace: self.run.pace,
+            offsets: self.run.offsets.clone(),
             load_balancer: !self.api_only && !self.without_load_balancer,
             standard_objects: !self.api_only && !self.without_standard_objects,
             shared_caches: self.shared_caches,

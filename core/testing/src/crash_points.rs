@@ -3,13 +3,15 @@
 mod diff;
 mod end_state;
 mod masks;
+mod offsets;
 mod rollouts;
 mod variation;
 
 pub(super) use diff::{Change, Difference, below, overlap, shorten};
-pub(super) use end_state::{Objects, remove};
+pub(super) use end_state::{Objects, remove, store_prefix};
 pub(super) use masks::{Masks, UNKNOWN_UID};
-pub(super) use variation::{SecretValues, Variation};
+pub(super) use offsets::{DerivedValues, Offsets, Reference};
+pub(super) use variation::{SecretValues, Variation, may_be_variation};
 
 use super::{
     Builder, Failure, FailureKind, Result, TestCluster,
@@ -168,6 +170,7 @@ impl Builder {
     /// pods, the details of the status of pods and nodes, Events, Leases, and the endpoints that
     /// the cluster derives from pods. It also leaves out values that differ between runs with other
     /// seeds and no crash, such as a generated password, unless a process replaces one in a Secret.
+    /// The same goes for values that are derived from resource versions, generations or durations.
     ///
     /// # Assumptions
     /// The scenario creates its mocks itself, so that each run starts afresh. It calls
@@ -235,13 +238,27 @@ impl Builder {
             Ok::<_, Failure>(variation)
         };
 
+        let derived = DerivedValues::default();
+        let variation_for = |trial: &Trial<T>| {
+            let variation = learned.get_or_init(learn).clone()?;
+            if !may_be_variation(&clean.differences(trial, Rollouts::Compared, &variation)) {
+                return Ok::<_, Failure>(variation);
+            }
+            let reference = Reference {
+                builder: &builder,
+                end: &clean,
+                variation: &variation,
+                run: &|other| attempt_in(other, None, LONG_TAIL, Transcript::default()).ok(),
+            };
+            Ok(derived.variation(&reference, [&clean, trial]))
+        };
+
         let mut tested = vec![];
         for point in &clean.points {
             let checked = with_replay(|transcript| {
                 let trial = attempt(Some(point), TAIL, transcript)?;
                 if clean.compare(&trial, &Variation::default()).is_some() {
-                    let variation = learned.get_or_init(learn).clone()?;
-                    clean.check_crash(&trial, &variation, point, seed)?;
+                    clean.check_crash(&trial, &variation_for(&trial)?, point, seed)?;
                 }
                 Ok(trial.has_crashed)
             });

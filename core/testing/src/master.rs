@@ -130,7 +130,8 @@ impl Store for RemoteStore {
         self.connect("range").await?.range(request).await
     }
 
-    async fn txn(&self, txn: Txn) -> store::Result<TxnResponse> {
+    async fn txn(&self, mut txn: Txn) -> store::Result<TxnResponse> {
+        self.shared.plan.offsets.shift_generations(&mut txn);
         self.connect("txn").await?.txn(txn).await
     }
 

@@ -8,8 +8,8 @@ pub use failure::{Failure, FailureKind};
 pub(super) use replay::{Transcript, with_replay};
 
 use super::{
-    Builder, CrashPoint, Result, TestCluster, pace::Pace, process::KILLED, report::described,
-    requests::latest_distinct,
+    Builder, CrashPoint, Result, TestCluster, crash_points::Offsets, pace::Pace, process::KILLED,
+    report::described, requests::latest_distinct,
 };
 use futures::{FutureExt, future::LocalBoxFuture};
 use luthier_env::lock;
@@ -30,6 +30,8 @@ const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(3600);
 const DEFAULT_START: Duration = Duration::from_secs(1_767_225_600);
 /// It changes the minutes, seconds and milliseconds of every time that a program stores.
 const CLOCK_SHIFT: Duration = Duration::from_millis(67_123);
+/// It exceeds the number of writes by which the starts of two runs differ.
+const REVISION_SHIFT: u32 = 74;
 /// The number of events, and of failed requests, in a report.
 const REPORTED_LINES: usize = 15;
 const REPORTED_LOG_LINES: usize = 30;
@@ -42,6 +44,7 @@ pub(super) struct Options {
     start_time: Option<SystemTime>,
     real_io: bool,
     pub(super) pace: Pace,
+    pub(super) offsets: Offsets,
     pub(super) crash_seed: Option<u64>,
     /// Kinds and JSON pointers that are left out of end states.
     pub(super) ignored_fields: Vec<(String, String)>,
@@ -196,10 +199,11 @@ impl Builder {
     }
 
     /// Returns the builder of the `index`-th run, from 1, that differs from the first undisturbed
-    /// one only in its random numbers and in the time of day.
+    /// one only in its random numbers, its resource versions and the time of day.
     pub(super) fn with_other_entropy(&self, index: u32) -> Self {
         let mut other = self.clone();
         other.run.crash_seed = Some(self.crash_seed().wrapping_add(index.into()));
+        other.run.offsets.revisions = REVISION_SHIFT * index;
         if !self.run.pace.is_real() {
             let default = SystemTime::UNIX_EPOCH + DEFAULT_START;
             other.run.start_time =

@@ -46,6 +46,8 @@ pub(crate) type Objects = BTreeMap<String, Vec<Value>>;
 pub(super) struct EndState {
     pub(super) objects: Objects,
     pub(super) masks: Masks,
+    /// The generation of each object, by its resource's prefix in the store and by its path.
+    pub(super) generations: BTreeMap<(String, String), u64>,
 }
 
 impl EndState {
@@ -66,6 +68,7 @@ impl EndState {
         }
         let (mut all, mut listed) = (vec![], BTreeSet::from(HISTORY));
         let mut failures = BTreeMap::new();
+        let mut generations = BTreeMap::new();
         // Kinds that cannot be watched are computed from the others.
         for kind in kinds.iter().filter(|kind| kind.verbs.contains("watch")) {
             let resource = (&*kind.group, &*kind.plural);
@@ -94,6 +97,11 @@ impl EndState {
             {
                 object["kind"] = json!(kind.kind);
                 object["apiVersion"] = json!(kind.api_version());
+                let metadata = &object["metadata"];
+                if let Some(generation) = metadata["generation"].as_u64() {
+                    let path = format!("{}/{}", metadata["namespace"], metadata["name"]);
+                    generations.insert((store_prefix(&kind.group, &kind.plural), path), generation);
+                }
                 all.push(object);
             }
         }
@@ -105,7 +113,10 @@ impl EndState {
         let generated = ledgers
             .values()
             .flat_map(|l| lock(l).generated_names.clone());
-        Ok(Self::new(all, &Vec::from_iter(generated), ignored))
+        Ok(Self {
+            generations,
+            ..Self::new(all, &Vec::from_iter(generated), ignored)
+        })
     }
 
     fn new(all: Vec<Value>, generated: &[String], ignored: &[(String, String)]) -> Self {
@@ -140,8 +151,18 @@ impl EndState {
                 .or_default()
                 .push(normalize(object, &generation, &masks));
         }
-        Self { objects, masks }
+        Self {
+            objects,
+            masks,
+            generations: BTreeMap::new(),
+        }
     }
+}
+
+/// Returns the common part of the store's keys for a resource.
+pub(crate) fn store_prefix(group: &str, plural: &str) -> String {
+    let group = if group.is_empty() { "core" } else { group };
+    format!("/registry/{group}/{plural}/")
 }
 
 /// Reduces an object of the core group to the parts that do not depend on timing.

@@ -70,6 +70,24 @@ impl Variation {
         }
     }
 
+    /// Learns the values that differ between all of three runs: `usual`, and two with offsets.
+    pub(super) fn learn_derived<T: PartialEq + Debug>(
+        &mut self,
+        usual: &Trial<T>,
+        shifted: [&Trial<T>; 2],
+    ) {
+        let known = self.clone();
+        self.learn(shifted[0], shifted[1]);
+        for end in shifted {
+            let found = usual.all_differences(end, Rollouts::Ignored, self);
+            let places = BTreeSet::from_iter(found.iter().map(Difference::place));
+            self.values
+                .retain(|place, _| places.contains(place) || known.values.contains_key(place));
+        }
+        // A slow write is no reason to replace a password.
+        self.rotated = known.rotated;
+    }
+
     fn learn_names(&mut self, one: &Objects, other: &Objects) {
         let only_in_other = || other.keys().filter(|key| !one.contains_key(*key));
         for key in one.keys().filter(|key| !other.contains_key(*key)) {
@@ -162,6 +180,12 @@ impl SecretValues {
             }
         }
     }
+}
+
+/// Returns whether a varying value or name could explain any of `found`.
+pub(crate) fn may_be_variation(found: &[Difference]) -> bool {
+    let has = |change| found.iter().any(|difference| difference.change == change);
+    has(Change::Value) || has(Change::Missing) && has(Change::Extra)
 }
 
 /// Returns the map that has lost or gained this key, if it has gained as many as it has lost.

@@ -10,8 +10,11 @@ use super::{
     symptom::{Namer, Symptom, leading_kind},
 };
 use crate::{
-    Failure, FailureKind,
-    crash_points::{Change, Difference, LEARNING_RUNS, Rollouts, Trial, UNKNOWN_UID, Variation},
+    Builder, Failure, FailureKind,
+    crash_points::{
+        Change, DerivedValues, Difference, LEARNING_RUNS, Reference, Rollouts, Trial, UNKNOWN_UID,
+        Variation, may_be_variation,
+    },
     run::with_replay,
 };
 use luthier_env::lock;
@@ -33,6 +36,7 @@ pub(super) struct Baseline<'a> {
     inherent: Arc<Variation>,
     /// That and the variation between seeds, which costs runs and is learned when first needed.
     learned: OnceLock<Arc<Variation>>,
+    derived: DerivedValues,
     /// The end of the same run, continued for as long as one that differs.
     later: OnceLock<Result<End, Failure>>,
     /// The end of the same run, if it deletes each owner late.
@@ -93,6 +97,7 @@ impl<'a> Baseline<'a> {
             record,
             inherent: Arc::new(inherent),
             learned: OnceLock::new(),
+            derived: DerivedValues::default(),
             later: OnceLock::new(),
             unhurried: OnceLock::new(),
             references: Mutex::default(),
@@ -101,8 +106,15 @@ impl<'a> Baseline<'a> {
         Ok(baseline)
     }
 
+    /// Returns one line for each place that a comparison has left out.
+    pub(super) fn varying_fields(&self) -> Vec<String> {
+        let mut lines = self.derived.describe();
+        lines.extend(self.variation().describe());
+        lines.into_iter().collect()
+    }
+
     /// Returns what has been learned so far.
-    pub(super) fn variation(&self) -> &Arc<Variation> {
+    fn variation(&self) -> &Arc<Variation> {
         self.learned.get().unwrap_or(&self.inherent)
     }
 
@@ -366,15 +378,32 @@ impl<'a> Baseline<'a> {
     ) -> Vec<Difference> {
         let comparison = self.comparison(plan);
         let found = comparison.differences(expected, end, &self.inherent);
-        let has = |change| found.iter().any(|difference| difference.change == change);
-        if has(Change::Value) || has(Change::Missing) && has(Change::Extra) {
-            return comparison.differences(
-                expected,
-                end,
-                self.learned.get_or_init(|| self.learn()),
-            );
+        if !may_be_variation(&found) {
+            return found;
         }
-        found
+        let learned = self.learned.get_or_init(|| self.learn());
+        let found = comparison.differences(expected, end, learned);
+        if !may_be_variation(&found) {
+            return found;
+        }
+
+        let reference = Reference {
+            builder: &self.explorer.builder,
+            end: &*self.trial,
+            variation: learned,
+            run: &|builder| self.run_with_offsets(builder),
+        };
+        let variation = self.derived.variation(&reference, [expected, end]);
+        comparison.differences(expected, end, &variation)
+    }
+
+    fn run_with_offsets(&self, builder: &Builder) -> Option<Trial<Returned>> {
+        let mut run = Run::undisturbed(self.explorer);
+        run.explorer.builder = builder.clone();
+        if !builder.run.offsets.write_delay.is_zero() {
+            run.ending = Ending::Late;
+        }
+        run.execute().0.into_end().ok()
     }
 
     fn learn(&self) -> Arc<Variation> {

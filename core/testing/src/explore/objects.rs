@@ -1,6 +1,10 @@
 //! The objects that the scenario and the processes of one run have written.
 
-use crate::{crash_points::below, faults::resource_of, requests::path_of};
+use crate::{
+    crash_points::{below, store_prefix},
+    faults::resource_of,
+    requests::path_of,
+};
 use http::StatusCode;
 use luthier_apiserver::request::Info;
 use serde_json::Value;
@@ -105,12 +109,7 @@ impl Target {
 
     /// Returns the common part of the store's keys for its resource.
     pub(super) fn prefix(&self) -> String {
-        let group = if self.0.group.is_empty() {
-            "core"
-        } else {
-            &self.0.group
-        };
-        format!("/registry/{group}/{}/", self.0.resource)
+        store_prefix(&self.0.group, &self.0.resource)
     }
 
     pub(super) fn key(&self) -> String {

@@ -69,7 +69,7 @@ pub(super) fn run(explorer: &Explorer) -> Result<Exploration, Failure> {
 
     let mut exploration = search.exploration;
     exploration.untested = search.gaps.describe(explorer, &baseline.record);
-    exploration.varying_fields = baseline.variation().describe();
+    exploration.varying_fields = baseline.varying_fields();
     exploration.suggest_entries(explorer);
     Ok(exploration)
 }

@@ -104,7 +104,10 @@ async fn exchange(
     } else {
         None
     };
-    let verdict = traffic.judge_request(&actor, &call);
+    let mut verdict = traffic.judge_request(&actor, &call);
+    if write.is_some() && call.info.resource != "leases" {
+        verdict.delay = verdict.delay.max(traffic.lock().write_delay);
+    }
     if !verdict.delay.is_zero() {
         traffic.env.sleep(verdict.delay).await;
     }

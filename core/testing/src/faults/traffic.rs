@@ -58,6 +58,8 @@ pub(crate) struct State {
     pub(crate) secret_values: SecretValues,
     /// The kinds and JSON pointers of `with_ignored_field`.
     pub(crate) ignored_fields: Vec<(String, String)>,
+    /// The delay of the writes of processes, in a run that looks for stored durations.
+    pub(crate) write_delay: Duration,
     pub(crate) interceptor: Weak<Interceptor>,
 }
 

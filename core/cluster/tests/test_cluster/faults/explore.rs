@@ -1,6 +1,7 @@
 //! The search for bugs, on an operator in which twenty can be planted.
 
 mod actors;
+mod derived;
 mod naming;
 mod operator;
 mod refusals;
