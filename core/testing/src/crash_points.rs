@@ -480,7 +480,10 @@ impl<T: PartialEq + Debug> Trial<T> {
         let [left, right] = [self, other].map(|trial| variation.rename(trial.objects()));
         let mut found = diff::objects(&left, &right);
         if !found.is_empty() && rollouts == Rollouts::Ignored {
-            found = diff::objects(&rollouts::forget(&left), &rollouts::forget(&right));
+            let blocked = rollouts::blocked(&left);
+            let [left, right] = [left, right]
+                .map(|all| rollouts::forget(&rollouts::without_progress(&all, &blocked)));
+            found = diff::objects(&left, &right);
         }
 
         if self.returned != other.returned {

@@ -27,6 +27,7 @@ mod symptom;
 mod timeline;
 mod timing;
 mod tolerance;
+mod unready;
 
 pub use disturbance::Disturbance;
 pub use findings::{Coverage, Exploration, Finding};

@@ -2,6 +2,12 @@
 
 use super::end_state::{Objects, remove};
 use serde_json::Value;
+use std::collections::BTreeSet;
+
+/// The kinds whose rollouts wait for ready pods.
+const WORKLOADS: [&str; 3] = ["DaemonSet", "Deployment", "StatefulSet"];
+/// The longest chain of owners below a workload: a pod's claim, the pod and its ReplicaSet.
+const MAX_OWNER_DEPTH: usize = 3;
 
 /// Fields that count the specs that a workload has had.
 const COUNTERS: [&str; 5] = [
@@ -40,6 +46,59 @@ pub(super) fn forget(objects: &Objects) -> Objects {
         }
     }
     kept
+}
+
+/// Returns the keys of the workloads that have a pod which is not ready. Their rollouts stop half
+/// way, whatever the operator does.
+pub(super) fn blocked(objects: &Objects) -> BTreeSet<String> {
+    let pods = objects.values().flatten().filter(|it| it["kind"] == "Pod");
+    let unready = pods.filter(|pod| {
+        let status = &pod["status"];
+        status["phase"] == "Pending" || status["phase"] == "Running" && status["ready"] != "True"
+    });
+    unready
+        .filter_map(|pod| workload_of(objects, pod))
+        .collect()
+}
+
+/// Returns `objects` without the status and the dependents of `workloads`. Their specs remain.
+pub(super) fn without_progress(objects: &Objects, workloads: &BTreeSet<String>) -> Objects {
+    let mut kept = objects.clone();
+    for (key, alike) in &mut kept {
+        alike.retain(|it| workload_of(objects, it).is_none_or(|owner| !workloads.contains(&owner)));
+        if workloads.contains(key) {
+            alike.iter_mut().for_each(|it| remove(it, "/status"));
+        }
+    }
+    kept
+}
+
+/// Returns the key of the workload for which the cluster has created `object`.
+fn workload_of<'a>(objects: &'a Objects, mut object: &'a Value) -> Option<String> {
+    if !matches!(
+        object["kind"].as_str()?,
+        "PersistentVolumeClaim" | "Pod" | "ReplicaSet"
+    ) {
+        return None;
+    }
+    for _ in 0..MAX_OWNER_DEPTH {
+        let metadata = &object["metadata"];
+        let owner = metadata["ownerReferences"]
+            .as_array()?
+            .iter()
+            .find(|it| it["controller"] == true)?;
+        let kind = owner["kind"].as_str()?;
+        let key = format!(
+            "{kind} {}/{}",
+            metadata["namespace"].as_str()?,
+            owner["name"].as_str()?
+        );
+        if WORKLOADS.contains(&kind) {
+            return Some(key);
+        }
+        object = objects.get(&key)?.first()?;
+    }
+    None
 }
 
 /// Removes the messages of the conditions, which depend on the course of the last rollout.

@@ -94,7 +94,7 @@ impl Gaps {
         );
 
         let hosts = self.of_programs.iter().map(|gap| gap_line(gap, explorer));
-        let mut sorts = vec![hosts.collect(), retries];
+        let mut sorts = vec![hosts.collect(), undisturbed.unready.clone(), retries];
         if explorer.replayed.is_none() {
             if explorer.uses(Disturbance::SpecChange) {
                 sorts.push(self.unvaried_specs(undisturbed));
@@ -161,7 +161,8 @@ impl Gaps {
     }
 }
 
-/// Adds the likely causes to the failure of an undisturbed run: missing rights and refused hosts.
+/// Adds the likely causes to the failure of an undisturbed run: missing rights, refused hosts, and
+/// pods that do not run.
 pub(super) fn explain(mut failure: Failure, explorer: &Explorer, record: &Record) -> Failure {
     let missing = rights::missing(&record.trace).into_iter();
     let missing = first(
@@ -178,6 +179,7 @@ pub(super) fn explain(mut failure: Failure, explorer: &Explorer, record: &Record
     }
 
     let lines = record.gaps.iter().map(|gap| gap_line(gap, explorer));
+    let lines = lines.chain(first(record.unready.clone(), MAX_LINES_OF_A_SORT));
     lines.fold(failure, |failure, line| failure.with_note(&line))
 }
 

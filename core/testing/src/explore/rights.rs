@@ -218,6 +218,6 @@ fn binds(binding: &Value, user: &str) -> bool {
     })
 }
 
-fn text(value: &Value) -> &str {
+pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

@@ -9,6 +9,7 @@ use super::{
     step::{Action, Step},
     symptom::{Symptom, leading_kind},
     timing::{DELETION_DELAY, FIRST_RETRY, PATIENCE, REPAIR_TIME},
+    unready,
 };
 use crate::{
     Failure, FailureKind, Fault, Request, Result, TestCluster,
@@ -111,6 +112,8 @@ pub(super) struct Record {
     pub(super) drifts: Vec<Step>,
     /// A line for each restart or error that was still being repeated at the end.
     pub(super) loops: Vec<String>,
+    /// A line for each cause for which claims, pods or workloads did not come up.
+    pub(super) unready: Vec<String>,
 }
 
 /// The parameters of one run.
@@ -279,6 +282,11 @@ impl Run {
             record.timeout = interceptor.recent_timeout();
             interceptor.excuse_failure();
         }
+        if self.plan.is_empty() && matches!(ended, Some(Err(_) | Ok(Err(_)))) {
+            // An error of the store must not replace that of the scenario.
+            let unready = unready::describe(&interceptor).await.unwrap_or_default();
+            lock(probe).record.unready = unready;
+        }
         let returned = ended
             .map(|ended| ended.unwrap_or_else(|panic| resume_unwind(panic)))
             .transpose()?;
@@ -347,6 +355,7 @@ impl Run {
         let fixed = &self.explorer.fixed_fields;
         observed.spec_changes = specs::steps(&c.client(), &observed.written, fixed).await?;
         let drifts = drifts::steps(interceptor, &observed.written).await?;
+        let unready = unready::describe(interceptor).await?;
 
         let record = &mut lock(probe).record;
         let kinds = c.faults().kinds().into_iter();
@@ -355,6 +364,7 @@ impl Run {
             .collect();
         record.observed = Arc::new(observed);
         record.drifts = drifts;
+        record.unready = unready;
         Ok(())
     }
 }

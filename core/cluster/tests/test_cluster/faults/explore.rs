@@ -5,6 +5,7 @@ mod derived;
 mod naming;
 mod operator;
 mod refusals;
+mod unready;
 mod verdicts;
 
 use super::{api_only, assert_failure};

@@ -34,7 +34,7 @@ impl Interceptor {
     }
 
     /// Reads all objects whose key starts with `prefix`.
-    pub(super) async fn stored_under(&self, prefix: String) -> Result<Vec<Value>> {
+    pub(in crate::explore) async fn stored_under(&self, prefix: String) -> Result<Vec<Value>> {
         let (_, found) = self.cluster()?.store().list(prefix).await?;
         found.iter().map(decode).collect()
     }
