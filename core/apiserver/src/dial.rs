@@ -375,6 +375,7 @@ impl Dialer {
         };
 
         kubelet.hosts = vec![route.host.clone()];
+        kubelet.bound_ip = None;
         kubelets.dial(&kubelet).await.is_ok()
     }
 

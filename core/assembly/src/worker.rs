@@ -6,6 +6,7 @@ mod certificate_metrics;
 #[cfg(feature = "testing")]
 pub(crate) mod given;
 mod join;
+mod kubelet_port;
 mod leftovers;
 #[cfg(feature = "server")]
 mod local;
@@ -31,7 +32,7 @@ use crate::{
     ClusterNetwork, DataDir, DataDirSource, Error, ErrorKind,
     data_dir::{Claim, remove_file},
     machine::{Latest, node_name},
-    terms::{ANY_NODE_NAME, GIVEN_NODE_ADDRESS, KUBELET_PORT},
+    terms::{ANY_NODE_NAME, GIVEN_NODE_ADDRESS},
 };
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
@@ -53,13 +54,11 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::net::TcpListener;
 
 /// Grace period for containers when the worker is shut down.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Subdirectory of the data directory that holds the kubelet's state.
 const KUBELET_DIR: &str = "agent";
-const STANDARD_KUBELET_PORT: u16 = 10250;
 /// The role in which a worker claims its data directory.
 const ROLE: &str = "worker";
 
@@ -294,7 +293,7 @@ impl Worker {
         let (cx, network) = network::start(cx, attachment).await?;
         let kubelet = async {
             let runtime = runtime::open(&cx, &network).await?;
-            let builder = kubelet_builder(&cx, runtime.clone()).await?;
+            let builder = kubelet_builder(&cx, runtime.clone())?;
             let builder = storage::configure(&cx, builder, volumes)?;
             let metrics = builder.metrics().clone();
             let csi = plugins::open_csi(&cx, &*runtime, metrics).await?;
@@ -488,14 +487,14 @@ fn add_service(
     });
 }
 
-async fn kubelet_builder(
+fn kubelet_builder(
     cx: &Context,
     runtime: Arc<dyn ContainerRuntime>,
 ) -> Result<luthier_kubelet::Builder, Error> {
     let Context {
         settings, access, ..
     } = cx;
-    let listener = kubelet_listener(cx).await?;
+    let (listener, further) = kubelet_port::open(cx)?;
     let tls = luthier_pki::ServerTls::new(&cx.env, &access.serving, &access.authority_pem);
     let tls = tls.map_err(|e| Error::caused(ErrorKind::Certificate, &e))?;
     let mut builder = Kubelet::builder(cx.env.clone(), access.client.clone(), runtime)
@@ -506,6 +505,9 @@ async fn kubelet_builder(
         .taints(settings.taints.clone())
         .allowed_unsafe_sysctls(settings.unsafe_sysctls.clone())
         .serve_https(listener, tls);
+    if !settings.kubelet_addresses.is_empty() {
+        builder = builder.serve_at(kubelet_port::local_ip(cx), further);
+    }
     certificate_metrics::add(builder.metrics(), &cx.env, access);
     builder = cx.paths.configure(builder);
     if cx.data.join(node_name::TAKEOVER_FILE).exists() {
@@ -514,33 +516,6 @@ async fn kubelet_builder(
     Ok(match settings.max_pods {
         Some(count) => builder.max_pods(count),
         None => builder,
-    })
-}
-
-async fn kubelet_listener(cx: &Context) -> Result<TcpListener, Error> {
-    let settings = &cx.settings;
-    let any: IpAddr = match cx.address {
-        // A test opens no port to other machines.
-        #[cfg(feature = "testing")]
-        own if matches!(cx.access.certificates, Certificates::None) => own,
-        IpAddr::V4(_) => [0; 4].into(),
-        IpAddr::V6(_) => [0; 16].into(),
-    };
-    let any = settings.bind_address.unwrap_or(any);
-    if settings.kubelet_port.is_none() && settings.prefers_standard_port {
-        match TcpListener::bind((any, STANDARD_KUBELET_PORT)).await {
-            Ok(listener) => return Ok(listener),
-            // Several nodes on one machine are normal.
-            Err(e) => settings.note(format!(
-                "the kubelet takes a free port in place of {STANDARD_KUBELET_PORT}, unless \
-                 {KUBELET_PORT} sets one: {e}"
-            )),
-        }
-    }
-    let port = settings.kubelet_port.unwrap_or(0);
-    TcpListener::bind((any, port)).await.map_err(|e| {
-        let message = format!("cannot bind the kubelet's port {port}: {e}");
-        Error::message(ErrorKind::Listen, message)
     })
 }
 

@@ -65,6 +65,8 @@ const MAX_DENIED_TIME: Duration = Duration::from_secs(30);
 
 /// The annotation that holds the identity of the agent that owns the Node.
 const AGENT_ANNOTATION: &str = "luthier/agent";
+/// The annotation with the address of a server that does not listen on all.
+const ADDRESS_ANNOTATION: &str = "luthier.dev/kubelet-address";
 
 /// The sources of the Node's status, and the client that writes it.
 pub(crate) struct NodeContext {
@@ -100,6 +102,8 @@ pub(crate) struct NodeManager {
     pub(crate) identity: String,
     /// The port of the kubelet's server.
     pub(crate) port: Option<u16>,
+    /// The value of [`ADDRESS_ANNOTATION`].
+    pub(crate) bound_ip: Option<std::net::IpAddr>,
 }
 
 /// The last write of the Node's status.
@@ -193,11 +197,15 @@ impl NodeManager {
             let existing = existing.cloned().unwrap_or_default();
             labels.iter().all(|(k, v)| existing.get(k) == Some(v))
         };
-        if holder != Some(&self.identity) || !has_all(node.metadata.labels.as_ref()) {
+        if holder != Some(&self.identity)
+            || !has_all(node.metadata.labels.as_ref())
+            || !self.has_address(&node)
+        {
             // The resourceVersion makes one of two concurrent claims fail.
             let claim = json!({"metadata": {
                 "resourceVersion": node.metadata.resource_version,
-                "annotations": {AGENT_ANNOTATION: self.identity}, "labels": labels
+                "annotations": {AGENT_ANNOTATION: self.identity, ADDRESS_ANNOTATION: self.bound_ip},
+                "labels": labels
             }});
             let (params, claim) = (PatchParams::default(), Patch::Merge(claim));
             node = context
@@ -230,6 +238,13 @@ impl NodeManager {
             }),
             status: None,
         }
+    }
+
+    /// Returns whether `node` has the right [`ADDRESS_ANNOTATION`], which may be none.
+    fn has_address(&self, node: &Node) -> bool {
+        let annotations = node.metadata.annotations.as_ref();
+        let stored = annotations.and_then(|all| all.get(ADDRESS_ANNOTATION));
+        stored == self.bound_ip.map(|ip| ip.to_string()).as_ref()
     }
 
     fn all_labels(&self) -> BTreeMap<String, String> {
@@ -300,6 +315,7 @@ impl NodeManager {
             && is_registered(&node, last)
             && !drift::has_status_drifted(&status, &last.stored, &node)
             && drift::wrong_labels(self.all_labels(), &node).is_empty()
+            && self.has_address(&node)
         {
             // One copy in place of three.
             if version_of(&*node) >= version_of(&*context.node.last_read()) {
@@ -320,7 +336,7 @@ impl NodeManager {
                 let node = Arc::new(node);
                 context.node.set_last_read(node.clone());
                 if is_recent && !drift::has_status_drifted(&status, &last.stored, &node) {
-                    return self.repair_labels(&node).await;
+                    return self.repair_metadata(&node).await;
                 }
                 let written = self.write(status, node.status.as_ref()).await;
                 written.map_err(|e| self.api_error("write the status of node", e))?
@@ -332,7 +348,7 @@ impl NodeManager {
         context.node_state.written.notify_waiters();
         status::record_transitions(&context.events, &context.node, &last.status, &report.status);
         *last = report;
-        self.repair_labels(&last.stored).await
+        self.repair_metadata(&last.stored).await
     }
 
     async fn register_again(&self) -> Result<Report, Error> {
@@ -347,14 +363,16 @@ impl NodeManager {
         })
     }
 
-    async fn repair_labels(&self, node: &Node) -> Result<(), Error> {
+    async fn repair_metadata(&self, node: &Node) -> Result<(), Error> {
         let labels = drift::wrong_labels(self.all_labels(), node);
-        if labels.is_empty() {
+        if labels.is_empty() && self.has_address(node) {
             return Ok(());
         }
 
         let api = Api::<Node>::all(self.context.client.clone());
-        let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
+        let patch = Patch::Merge(json!({"metadata": {
+            "annotations": {ADDRESS_ANNOTATION: self.bound_ip}, "labels": labels
+        }}));
         let params = PatchParams::default();
         let request = api.patch(&self.context.node.name, &params, &patch);
         let patched = self.context.api().call(request).await;

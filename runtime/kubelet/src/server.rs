@@ -59,7 +59,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use query::Query;
 use revocable::Granted;
 use rustls::ServerConfig;
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, sync::Arc, task::Poll, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
@@ -178,7 +178,7 @@ impl KubeletServer {
     /// Accepts connections until cancelled.
     pub(crate) async fn listen(
         self,
-        listener: TcpListener,
+        listeners: Vec<TcpListener>,
         tls: ServerTls,
         access: AccessPolicy,
         cancel: Cancel,
@@ -189,8 +189,12 @@ impl KubeletServer {
         let access = Arc::new(access);
         let env = self.context.env.clone();
         loop {
+            let next = std::future::poll_fn(|cx| {
+                let mut all = listeners.iter().map(|one| one.poll_accept(cx));
+                all.find(Poll::is_ready).unwrap_or(Poll::Pending)
+            });
             let accepted = luthier_env::select! {
-                accepted = listener.accept() => accepted,
+                accepted = next => accepted,
                 () = cancel.cancelled() => return,
             };
             let Ok((stream, from)) = accepted else {

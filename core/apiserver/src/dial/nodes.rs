@@ -10,7 +10,11 @@ use luthier_object::tree::Tree;
 use luthier_pki::{CertificateAuthority, Generation, Revocation, Subject, explain_tls_error};
 use luthier_tunnel::{Destination, Tunnel};
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
-use std::{fmt, io, net::SocketAddr, sync::Arc};
+use std::{
+    fmt, io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -19,6 +23,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// The label of a server's Node, which a node cannot give itself.
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
+/// The annotation of a Node whose kubelet does not listen on all addresses.
+const ADDRESS_ANNOTATION: &str = "luthier.dev/kubelet-address";
 
 /// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -88,6 +94,8 @@ pub struct NodeAddress {
     pub name: String,
     /// The IP addresses and host names, in order of preference: `InternalIP` comes first.
     pub hosts: Vec<String>,
+    /// The address to try before `hosts`, if the kubelet is restricted to one that is not among them.
+    pub bound_ip: Option<IpAddr>,
     /// The kubelet's port.
     pub port: u16,
     /// The CA certificates (PEM) that issue the nodes' serving certificates, if the server was
@@ -136,7 +144,11 @@ impl NodeAddress {
             .and_then(|at| node.i64(at))
             .and_then(|p| u16::try_from(p).ok());
         let name = node.path(&["metadata", "name"]).and_then(|at| node.str(at));
+        let bound = node.path(&["metadata", "annotations", ADDRESS_ANNOTATION]);
+        let bound = bound.and_then(|at| node.str(at));
+        let bound = bound.filter(|ip| hosts.iter().all(|(_, host)| **host != **ip));
         Self {
+            bound_ip: bound.and_then(|ip| ip.parse().ok()),
             name: name.unwrap_or_default().into_owned(),
             hosts: hosts.into_iter().map(|(_, host)| host).collect(),
             port: port.filter(|p| *p > 0).unwrap_or(10250),
@@ -326,10 +338,14 @@ async fn connect_through(
 async fn connect_directly(node: &NodeAddress) -> io::Result<(ServerName<'static>, NodeStream)> {
     // This dialer has only real sockets, so its clock is the real one too.
     let env = Env::real();
-    let attempt = |index: usize| TcpStream::connect((node.hosts[index].clone(), node.port));
-    let (index, stream) = first_connected(&env, node.hosts.len(), attempt).await?;
+    // Each host has the name that the certificate must have there.
+    let bound = node.bound_ip.map(|ip| (ip.to_string(), &node.name));
+    let mut hosts = Vec::from_iter(bound);
+    hosts.extend(node.hosts.iter().map(|host| (host.clone(), host)));
+    let attempt = |index: usize| TcpStream::connect((hosts[index].0.clone(), node.port));
+    let (index, stream) = first_connected(&env, hosts.len(), attempt).await?;
 
-    let name = ServerName::try_from(node.hosts[index].clone()).map_err(io::Error::other)?;
+    let name = ServerName::try_from(hosts[index].1.clone()).map_err(io::Error::other)?;
     timeouts::configure(&stream)?;
     Ok((name, Box::new(stream)))
 }

@@ -109,8 +109,10 @@ impl InheritedNodes {
         let current = NodeAddress::of(&tree.map_err(|e| io::Error::other(e.to_string()))?);
         let mut node = node.clone();
         node.port = current.port;
+        node.bound_ip = node.bound_ip.and(current.bound_ip);
         if !node.hosts.iter().all(|host| current.hosts.contains(host)) {
             node.hosts = current.hosts;
+            node.bound_ip = current.bound_ip;
         }
         Ok(node)
     }

@@ -221,10 +221,28 @@ impl Builder {
     }
 
     /// Sets the port of the kubelet API, which servers call for logs and exec. It is open on all
-    /// addresses. The default is a free port.
+    /// addresses, unless [restricted](Self::with_kubelet_address). The default is a free port.
     pub fn with_kubelet_port(mut self, port: u16) -> Self {
         self.mistake
             .set(&mut self.settings.kubelet_port, port, KUBELET_PORT);
+        self
+    }
+
+    /// Opens the kubelet's port only at `address`, and at those of further calls. Host ports and
+    /// Services are not affected.
+    ///
+    /// Servers connect to the node's address if that is among them, and otherwise to the first.
+    /// Scrapers of metrics know only the node's address.
+    pub fn with_kubelet_address(mut self, address: impl Into<IpAddr>) -> Self {
+        let address = address.into();
+        if address.is_unspecified() {
+            self.mistake.record(format!(
+                "`with_kubelet_address`: expected an address of this machine, not {address}"
+            ));
+        }
+        if !self.settings.kubelet_addresses.contains(&address) {
+            self.settings.kubelet_addresses.push(address);
+        }
         self
     }
 

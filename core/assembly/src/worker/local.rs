@@ -139,7 +139,12 @@ impl Local {
             );
         }
         let external = settings.external_addresses.iter().map(IpAddr::to_string);
-        let names = external.chain([name, "127.0.0.1"].map(str::to_owned));
+        let mut names = Vec::from_iter(external.chain([name, "127.0.0.1"].map(str::to_owned)));
+        for bound in &settings.kubelet_addresses {
+            if !ips.contains(bound) && !names.contains(&bound.to_string()) {
+                names.push(bound.to_string());
+            }
+        }
         let template = CertificateTemplate::kubelet_server(name, names);
         // The certificates of all local workers are kept with the control plane's keys.
         let file = if self.data.is_some_and(|own| own.path() == data.path()) {

@@ -97,6 +97,8 @@ pub(super) struct Settings {
     pub(super) external_addresses: Vec<IpAddr>,
     pub(super) max_pods: Option<u32>,
     pub(super) kubelet_port: Option<u16>,
+    /// The only addresses of the kubelet's port, if there are any.
+    pub(super) kubelet_addresses: Vec<IpAddr>,
     /// The one address of the kubelet's port and of host ports.
     pub(super) bind_address: Option<IpAddr>,
     pub(super) no_tunnels: bool,

@@ -13,7 +13,7 @@ mod opening;
 #[cfg(test)]
 mod tests;
 
-use super::{Context, add_service};
+use super::{Context, add_service, kubelet_port};
 use crate::{
     machine::Latest,
     terms::{ADVERTISE_ADDRESS, NODE_EXTERNAL_IP},
@@ -60,7 +60,7 @@ pub(super) fn add(cx: &Context, kubelet: &Kubelet, runner: &mut Runner) {
         return;
     }
 
-    let local = Local::new(kubelet, cx.address);
+    let local = Local::new(kubelet, kubelet_port::local_ip(cx));
     let tunnels = Tunnels {
         env: cx.env.clone(),
         live: connection.live_servers(),

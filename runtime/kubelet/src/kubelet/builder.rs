@@ -113,7 +113,10 @@ impl fmt::Debug for Builder {
 }
 
 pub(super) struct Server {
-    pub(super) listener: TcpListener,
+    /// At least one, all with the same port.
+    pub(super) listeners: Vec<TcpListener>,
+    /// The address that the Node names for the API server.
+    pub(super) bound_ip: Option<IpAddr>,
     pub(super) tls: ServerTls,
 }
 
@@ -431,7 +434,22 @@ impl Builder {
     /// Serves like [`serve`](Self::serve). A client whose certificate `tls` rejects completes its
     /// handshake, and needs a token.
     pub fn serve_https(mut self, listener: TcpListener, tls: ServerTls) -> Self {
-        self.server = Some(Server { listener, tls });
+        self.server = Some(Server {
+            listeners: vec![listener],
+            bound_ip: None,
+            tls,
+        });
+        self
+    }
+
+    /// Names `address`, that of the [server](Self::serve)'s listener, in the Node, and also serves
+    /// at `further`, which have the same port. For `luthier::Worker` only.
+    #[doc(hidden)]
+    pub fn serve_at(mut self, address: IpAddr, further: Vec<TcpListener>) -> Self {
+        if let Some(server) = &mut self.server {
+            server.bound_ip = Some(address);
+            server.listeners.extend(further);
+        }
         self
     }
 

@@ -96,10 +96,10 @@ impl Builder {
         runner.add(PodWorkers::new(agent.clone(), pods), options);
         runner.service("node", |_, cancel| node_manager.run(report, cancel));
         runner.service("static pods", |_, cancel| static_pods.run(cancel));
-        if let Some((Server { listener, tls }, access)) = server {
+        if let Some((Server { listeners, tls, .. }, access)) = server {
             let api = KubeletServer::new(Arc::new(agent.server_context()));
             runner.service("kubelet server", |_, cancel| {
-                api.listen(listener, tls, access, cancel)
+                api.listen(listeners, tls, access, cancel)
             });
         }
         add_loop(&mut runner, "addresses", follow_addresses(agent.clone()));
@@ -173,7 +173,7 @@ impl Builder {
         };
         let port = match &self.server {
             Some(server) => {
-                let address = server.listener.local_addr();
+                let address = server.listeners[0].local_addr();
                 let listen_error =
                     |e| Error::new(ErrorKind::Server, "listen for", &self.name).with_source(e);
                 Some(address.map_err(listen_error)?.port())
@@ -274,6 +274,7 @@ impl Builder {
             taints: self.taints,
             identity,
             port,
+            bound_ip: self.server.as_ref().and_then(|server| server.bound_ip),
         };
         Ok(Assembled {
             agent,

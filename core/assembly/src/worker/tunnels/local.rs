@@ -2,7 +2,7 @@
 
 use luthier_kubelet::{Kubelet, LocalPods};
 use luthier_tunnel::{Destination, DialError, Duplex};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use tokio::net::TcpStream;
 
 /// The services of this node.
@@ -14,14 +14,10 @@ pub(super) struct Local {
 }
 
 impl Local {
-    /// `address` is the node's, in whose family the kubelet listens.
+    /// `address` is one at which the kubelet listens.
     pub(super) fn new(kubelet: &Kubelet, address: IpAddr) -> Self {
-        let loopback: IpAddr = match address {
-            IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-            IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-        };
         Self {
-            kubelet: kubelet.port().map(|port| SocketAddr::new(loopback, port)),
+            kubelet: kubelet.port().map(|port| SocketAddr::new(address, port)),
             pods: kubelet.local_pods(),
         }
     }

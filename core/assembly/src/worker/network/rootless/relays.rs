@@ -36,6 +36,8 @@ pub(super) struct Relays {
     api: Option<Api>,
     denies_host_programs: bool,
     bind_address: Option<IpAddr>,
+    /// The kubelet's address on the machine, if it may not listen at the node's.
+    kubelet_ip: Option<IpAddr>,
     /// Whether any port is published on the machine.
     is_publishing: bool,
     relays: rootless::Relays,
@@ -75,6 +77,7 @@ impl Relays {
             api,
             denies_host_programs: cx.settings.deny_host_programs,
             bind_address: cx.settings.bind_address,
+            kubelet_ip: cx.settings.kubelet_addresses.first().copied(),
             is_publishing: !cx.settings.no_published_ports,
             relays: rootless::Relays::new(&cx.env, run_dir, cx.machine.clone(), into_node(cx)),
         }
@@ -141,8 +144,16 @@ impl Relays {
             let at = |ip: &IpAddr| ((Protocol::Tcp, SocketAddr::new(*ip, local.port())), local);
             outward.extend(self.relays.addresses().iter().map(at));
         }
-        let own = state.kubelet().chain(self.api.map(|api| api.local));
-        self.relays.set_outward(outward, own.collect()).await;
+        let mut own = Vec::from_iter(self.api.map(|api| api.local));
+        for at in state.kubelet() {
+            if let Some(target) = outward.get_mut(&(Protocol::Tcp, at)) {
+                target.set_ip(self.kubelet_ip.unwrap_or(at.ip()));
+                own.push(*target);
+            }
+        }
+        self.relays
+            .set_outward(outward, own.into_iter().collect())
+            .await;
     }
 
     fn report_other_nodes(&self) {
