@@ -3,6 +3,8 @@
 #[cfg(feature = "controllers")]
 mod accounts;
 mod builder;
+#[cfg(feature = "server")]
+mod checks;
 #[cfg(feature = "operator")]
 mod components;
 #[cfg(any(feature = "controllers", feature = "scheduler"))]

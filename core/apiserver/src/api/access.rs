@@ -159,6 +159,36 @@ impl Access {
         extensions: &mut Extensions,
         dialer: &Arc<Dialer>,
     ) -> Result<Option<Arc<Auditor>>, BuildError> {
+        self.install_reviewers(env, extensions, dialer)?;
+        let Some((path, log)) = &self.audit else {
+            return Ok(None);
+        };
+        let auditor = Auditor::install(env, extensions, read_policy(path)?, log.clone())
+            .map_err(|error| error.to_string());
+        auditor
+            .map(Some)
+            .map_err(invalid("open the audit log", &log.path))
+    }
+
+    /// Reads the files, and fails as a server's start would. For the command line only.
+    #[doc(hidden)]
+    pub fn check(&self, env: &Env) -> Result<(), BuildError> {
+        self.install_reviewers(env, &mut Extensions::default(), &Arc::default())?;
+        if let Some(proxy) = &self.proxy {
+            Proxies::check(proxy).map_err(invalid("trust the proxies of", &proxy.ca_file))?;
+        }
+        if let Some((path, _)) = &self.audit {
+            read_policy(path)?;
+        }
+        Ok(())
+    }
+
+    fn install_reviewers(
+        &self,
+        env: &Env,
+        extensions: &mut Extensions,
+        dialer: &Arc<Dialer>,
+    ) -> Result<(), BuildError> {
         if let Some(oidc) = &self.oidc {
             let config = match self.authentication_config {
                 Some(_) => Err(
@@ -211,18 +241,14 @@ impl Access {
                 cache: Cache::default(),
             }));
         }
-        let Some((path, log)) = &self.audit else {
-            return Ok(None);
-        };
-        let policy = file::read(path)
-            .and_then(|policy| Policy::read(&policy))
-            .map_err(invalid("read the audit policy", path))?;
-        let auditor = Auditor::install(env, extensions, policy, log.clone())
-            .map_err(|error| error.to_string());
-        auditor
-            .map(Some)
-            .map_err(invalid("open the audit log", &log.path))
+        Ok(())
     }
+}
+
+fn read_policy(path: &Path) -> Result<Policy, BuildError> {
+    file::read(path)
+        .and_then(|policy| Policy::read(&policy))
+        .map_err(invalid("read the audit policy", path))
 }
 
 fn invalid<W: Into<Message>>(op: &'static str, subject: &Path) -> impl FnOnce(W) -> BuildError {

@@ -345,7 +345,10 @@ async fn connect_directly(node: &NodeAddress) -> io::Result<(ServerName<'static>
     let attempt = |index: usize| TcpStream::connect((hosts[index].0.clone(), node.port));
     let (index, stream) = first_connected(&env, hosts.len(), attempt).await?;
 
-    let name = ServerName::try_from(hosts[index].1.clone()).map_err(io::Error::other)?;
+    // A Node's name, such as `101`, need not be a DNS name.
+    let name = ServerName::try_from(hosts[index].1.clone())
+        .or_else(|_| ServerName::try_from(hosts[index].0.clone()))
+        .map_err(io::Error::other)?;
     timeouts::configure(&stream)?;
     Ok((name, Box::new(stream)))
 }

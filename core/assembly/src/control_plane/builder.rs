@@ -57,7 +57,7 @@ pub struct Builder {
     #[cfg(feature = "server")]
     pub(crate) server: crate::server::Options,
     /// The first invalid or conflicting call.
-    problem: Option<Error>,
+    pub(super) problem: Option<Error>,
     /// Whether a call that would replace a value is a conflict.
     pub(crate) is_strict: bool,
 }

@@ -1,6 +1,6 @@
 //! Starting a server: the store and the keys first, then the API, then the ports.
 
-use super::builder::StoreWrappers;
+use super::{builder::StoreWrappers, checks};
 use crate::{
     Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
     cluster_network::MESH_PORT,
@@ -28,10 +28,7 @@ use crate::{
         upkeep::Upkeep,
         virtual_ip,
     },
-    terms::{
-        DATA_DIR, LISTEN_ADDRESS, LISTEN_ON_IPV6, QUOTA_BYTES, RAFT_STORE, SERVICE_CIDR,
-        SERVICE_NODE_PORT_RANGE,
-    },
+    terms::{DATA_DIR, LISTEN_ADDRESS, SERVICE_CIDR, SERVICE_NODE_PORT_RANGE},
     unencrypted::marker,
 };
 use luthier_apiserver::{ApiServer, Identity, authentication::Authenticator, nodes::TlsDialer};
@@ -65,17 +62,7 @@ pub(crate) async fn start(mut builder: Builder) -> Result<ControlPlane, Error> {
     }
     pki::check_clock_of(&builder.env).map_err(certificate_error)?;
     let mut options = std::mem::take(&mut builder.server);
-    options.check(builder.store.is_some(), builder.authority.is_some())?;
-    #[cfg_attr(not(feature = "controllers"), allow(unused_mut))]
-    let mut request = Request::of(&options)?;
-    #[cfg(feature = "controllers")]
-    if let Some(controllers) = &builder.components.controllers.given {
-        request.adopt(controllers)?;
-    }
-    if let Some(ip) = options.network.as_ref().and_then(|given| given.virtual_ip) {
-        virtual_ip::check(&builder.env, ip, options.listen)?;
-    }
-    let requested = Choice::requested(&options, builder.store.is_some())?;
+    let (request, requested) = checks::requested(&builder, &options)?;
     let data = options.data.take().map(DataDirSource::open).transpose()?;
     let claim = data.as_ref().map(|data| data.claim("control plane"));
     if let Some(data) = &data {
@@ -195,15 +182,7 @@ impl Starting {
         let address = port.as_ref().map(ReservedPort::local_address);
         let ip = self.options.advertised_ip();
         let advertised = address.map(|at| SocketAddr::new(ip.unwrap_or(own_ip), at.port()));
-        if own_ip.is_ipv6() && ip.is_none() && self.options.listen.is_some_and(|at| at.is_ipv4()) {
-            return Err(Error::message(
-                ErrorKind::Config,
-                message!(
-                    "pods and agents would use the API at {own_ip}, but it listens on IPv4 only: \
-                     {LISTEN_ON_IPV6}"
-                ),
-            ));
-        }
+        checks::listen_family(&self.options, own_ip)?;
         let shared = address.and_then(|own| state.settings.network.shared_address(own));
         #[cfg(feature = "net-linux")]
         if let (Some(at), Some(data), Some(raft)) = (shared, &self.data, self.resources.raft.get())
@@ -331,10 +310,7 @@ impl Starting {
     ) -> Result<State, Error> {
         let (env, options) = (&self.env, &self.options);
         let quota = options.quota.unwrap_or(Some(store::DEFAULT_QUOTA_BYTES));
-        if choice != Choice::Raft && options.quota.flatten().is_some() {
-            let message = message!("{QUOTA_BYTES} requires {RAFT_STORE}");
-            return Err(Error::message(ErrorKind::Config, message));
-        }
+        checks::quota(options, &choice)?;
         let mut remembered = Remembered::read(data, &choice, options)?;
         let join = peers::join(env, options, data).await?;
         let plan = remembered.plan(options, !join.is_empty())?;

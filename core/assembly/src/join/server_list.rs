@@ -82,6 +82,13 @@ pub(crate) fn address(url: &str) -> Result<(String, u16), Error> {
     })
 }
 
+/// Rejects a comma-separated list that has anything but URLs of servers.
+#[cfg(any(feature = "server", feature = "worker"))]
+pub(crate) fn check(urls: &str) -> Result<(), Error> {
+    urls.split(',')
+        .try_for_each(|url| address(url.trim()).map(drop))
+}
+
 /// Returns the IP addresses of the servers in a comma-separated list of URLs. Blocks.
 #[cfg(any(feature = "server", feature = "worker"))]
 pub(crate) fn resolve(urls: &str) -> Vec<std::net::IpAddr> {

@@ -186,6 +186,11 @@ impl Request {
         }
     }
 
+    /// Fails as the first start of a new cluster would.
+    pub(crate) fn check_for_new_cluster(&self) -> Result<(), Error> {
+        self.resolve(Values::new(), None).map(drop)
+    }
+
     /// Resolves the settings of a server without a data directory, which records nothing.
     pub(crate) async fn without_record(&self, store: &dyn Store) -> Result<Settings, Error> {
         let is_new = !has_cluster(store).await?;

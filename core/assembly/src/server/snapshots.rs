@@ -80,6 +80,14 @@ impl SnapshotSchedule {
         Schedule::DEFAULT_CRON
     }
 
+    /// Rejects any settings, for a store that takes no snapshots.
+    pub(crate) fn check_unused(&self) -> Result<(), Error> {
+        if *self == Self::default() {
+            return Ok(());
+        }
+        Err(Error::message(ErrorKind::Config, SNAPSHOTS_REQUIRE_RAFT))
+    }
+
     /// Checks the settings, and returns the task of the server `node` in the directory `data`.
     pub(crate) fn prepare(
         &self,
@@ -88,11 +96,8 @@ impl SnapshotSchedule {
         node: &str,
         is_raft: bool,
     ) -> Result<Option<Snapshotter>, Error> {
-        if !is_raft && *self == Self::default() {
-            return Ok(None);
-        }
         if !is_raft {
-            return Err(Error::message(ErrorKind::Config, SNAPSHOTS_REQUIRE_RAFT));
+            return self.check_unused().map(|()| None);
         }
         let schedule = Schedule::parse(env, self.usable_cron()).map_err(|e| {
             let message = message!(

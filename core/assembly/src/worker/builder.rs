@@ -659,4 +659,21 @@ impl Builder {
         };
         Box::pin(Worker::start(cx, addresses, claim, attachment, self.hooks)).await
     }
+
+    /// Fails as [`start`](Self::start) would for the settings alone, and creates nothing. For the
+    /// command line only.
+    #[doc(hidden)]
+    pub fn check(self) -> Result<(), Error> {
+        if let Some(mistake) = self.mistake.0 {
+            return Err(invalid(mistake));
+        }
+        if let Some(Cluster::Remote(urls)) = &self.cluster {
+            crate::join::server_list::check(urls)?;
+        }
+
+        let settings = &self.settings;
+        settings.check()?;
+        super::storage::check_path(settings.storage_path.as_deref())?;
+        network::check_named(settings, runtime::check_named(settings)?)
+    }
 }

@@ -146,6 +146,15 @@ pub(super) fn check(settings: &Settings, attachment: Attachment) -> Result<(), E
     }
 }
 
+/// Does the part of [`check`] that is the same for every user and machine.
+pub(super) fn check_named(settings: &Settings, attachment: Attachment) -> Result<(), Error> {
+    if attachment == Attachment::Impossible {
+        return check(settings, attachment);
+    }
+    check_options(settings)?;
+    own::check(settings)
+}
+
 /// Rejects a pod network whose rules would take the Services of the node's copy or original.
 #[cfg(all(feature = "server", feature = "net-linux"))]
 pub(super) fn check_no_twin(

@@ -5,7 +5,7 @@ mod choice;
 pub(super) mod record;
 pub(super) mod recorded;
 
-pub(super) use checks::check;
+pub(super) use checks::{check, check_named};
 pub use choice::{BuiltInRuntime, RuntimeKind};
 
 use super::{
@@ -65,11 +65,17 @@ fn best_available() -> RuntimeKind {
 /// Returns the runtimes that the worker opens itself, the default first.
 pub(super) fn built_ins(settings: &Settings) -> Vec<BuiltInRuntime> {
     let implied = settings.runtime.is_none().then(|| best_available().into());
-    let named = settings.runtimes().filter_map(|choice| match choice {
+    implied
+        .into_iter()
+        .chain(named_built_ins(settings))
+        .collect()
+}
+
+fn named_built_ins(settings: &Settings) -> impl Iterator<Item = BuiltInRuntime> {
+    settings.runtimes().filter_map(|choice| match choice {
         RuntimeChoice::BuiltIn(runtime) => Some(runtime.clone()),
         RuntimeChoice::Own(_) => None,
-    });
-    implied.into_iter().chain(named).collect()
+    })
 }
 
 /// Fails if the settings leave out a runtime that may still hold pods of this data directory.

@@ -21,9 +21,7 @@ use std::{
 /// The mode bit of a directory that all users share, such as `/tmp`.
 const STICKY_BIT: u32 = 0o1000;
 
-/// Adds the controller that creates and removes volume directories, and returns their places.
-pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Error> {
-    let wanted = cx.settings.storage_path.as_deref();
+pub(super) fn check_path(wanted: Option<&Path>) -> Result<(), Error> {
     if let Some(path) = wanted.filter(|path| path.exists() && !path.is_dir()) {
         let message = message!(
             "{LOCAL_STORAGE_PATH}: {} is not a directory",
@@ -31,6 +29,13 @@ pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Erro
         );
         return Err(Error::message(ErrorKind::Config, message));
     }
+    Ok(())
+}
+
+/// Adds the controller that creates and removes volume directories, and returns their places.
+pub(super) fn add(cx: &Context, runner: &mut Runner) -> Result<VolumeRoots, Error> {
+    let wanted = cx.settings.storage_path.as_deref();
+    check_path(wanted)?;
     let root = VolumeRoots::claim(&cx.data, &cx.name, wanted)?;
     let roots = VolumeRoots::of(cx.data.path())?;
 

@@ -106,13 +106,15 @@ pub(crate) enum Holder {
 }
 
 impl Proxies {
-    /// Reads the proxy's CA. It may be that of the users only if the allowed names tell the two
-    /// apart, and if it `is_external`, so that no signer of the cluster can issue such a name.
-    pub(crate) fn load(
-        settings: &AuthenticatingProxy,
-        cluster_pem: &str,
-        is_external: bool,
-    ) -> Result<Self, String> {
+    /// Fails as [`load`](Self::load) would in any cluster.
+    pub(crate) fn check(settings: &AuthenticatingProxy) -> Result<(), String> {
+        let settings = Self::normalized(settings)?;
+        read_bundle(file::read_named(&settings.ca_file)?.as_bytes())?;
+        Ok(())
+    }
+
+    /// Returns `settings` with the names of headers in lowercase.
+    fn normalized(settings: &AuthenticatingProxy) -> Result<AuthenticatingProxy, String> {
         let mut settings = settings.clone();
         if settings.users.is_empty() {
             return Err("it needs at least one header for the user's name".into());
@@ -128,6 +130,17 @@ impl Proxies {
                 .map_err(|_| format!("{name:?} is not a header name"))?;
             *name = lowercase.to_string();
         }
+        Ok(settings)
+    }
+
+    /// Reads the proxy's CA. It may be that of the users only if the allowed names tell the two
+    /// apart, and if it `is_external`, so that no signer of the cluster can issue such a name.
+    pub(crate) fn load(
+        settings: &AuthenticatingProxy,
+        cluster_pem: &str,
+        is_external: bool,
+    ) -> Result<Self, String> {
+        let settings = Self::normalized(settings)?;
         let authority_pem = file::read_named(&settings.ca_file)?;
         let of_proxies = read_bundle(authority_pem.as_bytes())?;
         let of_users = read_bundle(cluster_pem.as_bytes())?;

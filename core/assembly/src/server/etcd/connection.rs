@@ -38,12 +38,8 @@ impl ExternalEtcd {
         })
     }
 
-    /// Connects, as `user` if a name and a password are given.
-    pub(crate) async fn connect(
-        &self,
-        env: &Env,
-        user: Option<&(String, String)>,
-    ) -> Result<EtcdStore, Error> {
+    /// Reads the files for TLS.
+    pub(crate) fn client_options(&self, env: &Env) -> Result<ClientOptions, Error> {
         let mut options = ClientOptions::new(&self.endpoints);
         if let Some(authority) = &self.cafile {
             let files = self.certfile.as_ref().zip(self.keyfile.as_ref());
@@ -57,6 +53,16 @@ impl ExternalEtcd {
             let message = message!("{HTTPS_ENDPOINT} requires {DATASTORE_CA}");
             return Err(Error::message(ErrorKind::Config, message));
         }
+        Ok(options)
+    }
+
+    /// Connects, as `user` if a name and a password are given.
+    pub(crate) async fn connect(
+        &self,
+        env: &Env,
+        user: Option<&(String, String)>,
+    ) -> Result<EtcdStore, Error> {
+        let mut options = self.client_options(env)?;
         if let Some((name, password)) = user {
             options = options.with_user(name, password);
         }

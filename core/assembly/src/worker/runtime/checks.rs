@@ -1,6 +1,6 @@
 //! The checks of a worker's runtime settings, before it touches the machine.
 
-use super::{Attachment, BuiltInRuntime, RuntimeKind, built_ins, missing_for};
+use super::{Attachment, BuiltInRuntime, RuntimeKind, built_ins, missing_for, named_built_ins};
 use crate::{
     Error, ErrorKind,
     terms::{PAUSE_IMAGE, RUNTIME_OCI},
@@ -30,6 +30,19 @@ pub(in crate::worker) fn check(settings: &Settings) -> Result<Attachment, Error>
             attachment
         },
     )
+}
+
+/// Checks the runtimes that were named, without a look at the machine.
+pub(in crate::worker) fn check_named(settings: &Settings) -> Result<Attachment, Error> {
+    let named = Vec::from_iter(named_built_ins(settings));
+    check_handlers(settings, &named)?;
+    check_pause_image(settings, &named)?;
+
+    let programs = BuiltInRuntime::from(RuntimeKind::Process);
+    if settings.runtime.is_some() && named == [programs] {
+        return Ok(Attachment::Impossible);
+    }
+    Ok(Attachment::Optional)
 }
 
 fn check_handlers(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), Error> {
@@ -70,6 +83,10 @@ fn check_options(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), E
              `with_runtime`",
         ));
     }
+    check_pause_image(settings, chosen)
+}
+
+fn check_pause_image(settings: &Settings, chosen: &[BuiltInRuntime]) -> Result<(), Error> {
     let has_docker = chosen
         .iter()
         .any(|one| matches!(one, BuiltInRuntime::Docker(_)));
