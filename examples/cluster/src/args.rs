@@ -11,6 +11,7 @@ pub(crate) mod doctor;
 pub(crate) mod envtest;
 pub(crate) mod explore;
 pub(crate) mod install;
+mod invalid_value;
 mod k3s;
 mod kubelet;
 mod node;
@@ -24,6 +25,7 @@ pub(crate) use crate::{
     selection::{DataDir, OwnDataDir},
 };
 pub(crate) use controllers::ControllerOptions;
+pub(crate) use invalid_value::InvalidValue;
 pub(crate) use node::{Component, NetworkKind};
 pub(crate) use store::{
     Backup, ClusterState, CompactionMode, Etcd, EtcdPeers, Quota, Snapshot, Update,
@@ -570,8 +572,8 @@ pub(crate) enum RuntimeKind {
 }
 
 /// Parses a duration such as `7d`, `1h30m` or `500ms`. A number without a unit is in seconds.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let invalid = || "expected a duration, such as 90s, 5m or 24h".to_owned();
+pub(crate) fn duration(text: &str) -> Result<Duration, InvalidValue> {
+    let invalid = || InvalidValue::new("expected a duration, such as 90s, 5m or 24h");
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
@@ -585,16 +587,16 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     Ok(days + Duration::try_from(rest).map_err(|_| invalid())?)
 }
 
-pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, InvalidValue> {
     let time = Some(duration(text)?).filter(|time| !time.is_zero());
-    time.ok_or_else(|| "expected a duration greater than zero".to_owned())
+    time.ok_or_else(|| "expected a duration greater than zero".into())
 }
 
 /// Accepts an IP address, a DNS name, or a wildcard such as `*.example.com`.
-fn host(text: &str) -> Result<String, String> {
+fn host(text: &str) -> Result<String, InvalidValue> {
     let name = rustls::pki_types::ServerName::try_from(text.strip_prefix("*.").unwrap_or(text));
     name.map(|_| text.to_owned())
-        .map_err(|_| "expected a DNS name or an IP address".to_owned())
+        .map_err(|_| "expected a DNS name or an IP address".into())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The user's named clusters on disk. Each has a folder with its record, its log and its data.
 
-use crate::{Context, Outcome, unit::Manager};
+use crate::{Context, Outcome, args::InvalidValue, unit::Manager};
 use luthier::{DataDir, env::replace_file, rootless::is_machine_root};
 use nix::unistd::{User, geteuid};
 use serde_json::{Value, json};
@@ -39,14 +39,14 @@ pub(crate) struct Record {
 }
 
 /// Accepts a name that is valid for a folder, a context and a node.
-pub(crate) fn valid_name(text: &str) -> Result<String, String> {
+pub(crate) fn valid_name(text: &str) -> Result<String, InvalidValue> {
     if text.len() <= MAX_NAME_BYTES && luthier_apimachinery::name::is_label(text) {
         return Ok(text.to_owned());
     }
-    Err(format!(
+    Err(InvalidValue::new(format!(
         "expected 1 to {MAX_NAME_BYTES} lowercase letters, digits and hyphens, with no hyphen at \
          either end"
-    ))
+    )))
 }
 
 /// Returns the folder of all clusters.

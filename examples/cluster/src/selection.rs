@@ -1,6 +1,6 @@
 //! The flags that select the data directory of an existing cluster: by its path, or by its name.
 
-use crate::{catalog::Cluster, discovery::LOCAL_DATA_DIR};
+use crate::{args::InvalidValue, catalog::Cluster, discovery::LOCAL_DATA_DIR};
 use clap::{
     Arg, ArgMatches, Args, Command, Error, FromArgMatches, error::ErrorKind, parser::ValueSource,
 };
@@ -27,8 +27,8 @@ pub(crate) struct DataDir {
 }
 
 /// Parses the value of `--cluster`.
-pub(crate) fn existing(name: &str) -> Result<Cluster, String> {
-    Cluster::find(name).map_err(|why| why.to_string())
+pub(crate) fn existing(name: &str) -> Result<Cluster, InvalidValue> {
+    Cluster::find(name).map_err(InvalidValue::new)
 }
 
 impl Args for DataDir {

@@ -1,5 +1,6 @@
 //! The flags that select admission plugins. Source: `pkg/kubeapiserver/options/plugins.go`.
 
+use super::InvalidValue;
 use crate::{
     Outcome,
     args::{
@@ -80,15 +81,15 @@ const ABSENT: [(&str, &str); 10] = [
 ];
 
 /// Parses a plugin that `luthier server` is to enable. Naming one that is always on has no effect.
-pub(crate) fn available_name(name: &str) -> Result<String, String> {
+pub(crate) fn available_name(name: &str) -> Result<String, InvalidValue> {
     if name.is_empty() || name == NAMESPACE_EXISTS || is_available(name) {
         return Ok(name.to_owned());
     }
     Err(match ABSENT.iter().find(|(absent, _)| *absent == name) {
-        Some((_, remedy)) => format!("Luthier has no plugin {name}; {remedy}"),
+        Some((_, remedy)) => InvalidValue::new(format!("Luthier has no plugin {name}; {remedy}")),
         None => "expected DenyServiceExternalIPs, OwnerReferencesPermissionEnforcement, \
                  NodeRestriction or a default plugin of Kubernetes"
-            .to_owned(),
+            .into(),
     })
 }
 

@@ -1,5 +1,6 @@
 //! The flags of a node's network, storage and registries.
 
+use super::InvalidValue;
 use clap::{Args, ValueEnum};
 use luthier::{ClusterNetwork, OverlayKind, net_kube::NodePortAddresses};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
@@ -141,23 +142,23 @@ pub(crate) enum NetworkKind {
     None,
 }
 
-fn dns_address(text: &str) -> Result<IpAddr, String> {
+fn dns_address(text: &str) -> Result<IpAddr, InvalidValue> {
     let address: IpAddr = text.parse().map_err(|_| "expected an IP address")?;
     if address.is_unspecified() || address.is_multicast() {
-        return Err("expected a unicast address".to_owned());
+        return Err("expected a unicast address".into());
     }
     Ok(address)
 }
 
-fn domain(text: &str) -> Result<String, String> {
+fn domain(text: &str) -> Result<String, InvalidValue> {
     let domain = text.trim_end_matches('.').to_ascii_lowercase();
-    luthier::net_dns::Zone::new(&domain).map_err(|e| luthier::env::error_chain(&e))?;
+    luthier::net_dns::Zone::new(&domain).map_err(InvalidValue::caused)?;
     Ok(domain)
 }
 
-fn readable(text: &str) -> Result<PathBuf, String> {
-    std::fs::read(text).map_err(|e| e.to_string())?;
-    std::path::absolute(text).map_err(|e| e.to_string())
+fn readable(text: &str) -> Result<PathBuf, InvalidValue> {
+    std::fs::read(text).map_err(InvalidValue::caused)?;
+    std::path::absolute(text).map_err(InvalidValue::caused)
 }
 
 /// An optional component, named as in k3s.

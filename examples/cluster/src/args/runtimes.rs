@@ -1,5 +1,6 @@
 //! The flags that choose container runtimes with a daemon, and those of RuntimeClasses.
 
+use super::InvalidValue;
 use clap::Args;
 use luthier::worker::BuiltInRuntime;
 
@@ -44,10 +45,10 @@ impl RuntimeArgs {
     }
 }
 
-fn handler(text: &str) -> Result<(String, BuiltInRuntime), String> {
+fn handler(text: &str) -> Result<(String, BuiltInRuntime), InvalidValue> {
     let (name, runtime) = text.split_once('=').ok_or("expected NAME=RUNTIME")?;
     let runtime = runtime
-        .parse()
-        .map_err(|e: luthier::Error| luthier::env::error_chain(&e))?;
+        .parse::<BuiltInRuntime>()
+        .map_err(InvalidValue::caused)?;
     Ok((name.to_owned(), runtime))
 }

@@ -1,6 +1,6 @@
 //! Flags of `luthier test-server`.
 
-use super::{admission, duration};
+use super::{InvalidValue, admission, duration};
 use clap::Args;
 use std::{path::PathBuf, time::Duration};
 
@@ -56,7 +56,7 @@ pub(crate) enum Step {
     Log(String),
 }
 
-pub(crate) fn image_script(text: &str) -> Result<ImageScript, String> {
+pub(crate) fn image_script(text: &str) -> Result<ImageScript, InvalidValue> {
     let parts = text
         .split_once(',')
         .filter(|(pattern, _)| !pattern.is_empty());
@@ -69,9 +69,9 @@ pub(crate) fn image_script(text: &str) -> Result<ImageScript, String> {
         (_, Some(("log", line))) => Ok(Step::Log(line.to_owned())),
         (_, Some(("exit", code))) => match code.parse::<u8>() {
             Ok(code) => Ok(Step::Exit(code.into())),
-            Err(_) => Err("expected an exit code from 0 to 255".to_owned()),
+            Err(_) => Err("expected an exit code from 0 to 255".into()),
         },
-        _ => Err(format!("unknown step `{step}`")),
+        _ => Err(InvalidValue::new(format!("unknown step `{step}`"))),
     };
     Ok(ImageScript {
         pattern: pattern.to_owned(),
