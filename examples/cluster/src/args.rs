@@ -74,8 +74,8 @@ impl Grace {
 pub(crate) struct Server {
     #[command(flatten)]
     pub(crate) data: OwnDataDir,
-    /// IP address to listen on [default: 0.0.0.0, or :: if --node-ip, --node-external-ip or
-    /// --service-cidr has IPv6]
+    /// IP address to listen on. The kubelet also listens at a given --node-ip [default: 0.0.0.0, or
+    /// :: if --node-ip, --node-external-ip or --service-cidr has IPv6]
     #[arg(long, value_name = "IP")]
     pub(crate) bind_address: Option<IpAddr>,
     /// IP address at which pods and agents reach the API server [default: --node-external-ip, else

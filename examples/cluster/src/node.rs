@@ -2,7 +2,7 @@
 
 use crate::{
     Outcome,
-    args::{NetworkKind, Node, RuntimeKind},
+    args::{NetworkKind, Node, RuntimeKind, Server},
     progress::Progress,
     registries::{PullFlags, docker_config_files},
 };
@@ -29,6 +29,21 @@ pub(crate) fn addresses(args: &Node) -> Outcome<(Option<IpAddr>, Option<IpAddr>)
     }
 }
 
+/// Returns the only addresses at which a server's kubelet listens, or none for all.
+pub(crate) fn kubelet_addresses(server: &Server) -> Vec<IpAddr> {
+    let node_ip = server.node.node_ip.first().copied();
+    let node_ip = node_ip.filter(|ip| !ip.is_unspecified());
+    match server.bind_address.filter(|ip| !ip.is_unspecified()) {
+        _ if server.node.bind_node_ip => Vec::from_iter(node_ip),
+        // The user has named this as the address at which others reach the node.
+        Some(bound) => [bound]
+            .into_iter()
+            .chain(node_ip.filter(|ip| *ip != bound))
+            .collect(),
+        None => Vec::new(),
+    }
+}
+
 /// Rejects the values that [`configure`] would, before anything is created.
 pub(crate) fn check(args: &Node) -> Outcome {
     addresses(args)?;
@@ -46,15 +61,18 @@ pub(crate) fn check(args: &Node) -> Outcome {
 pub(crate) async fn start_local(
     env: &Env,
     cluster: &ControlPlane,
-    args: &Node,
+    server: &Server,
     data: &DataDir,
     progress: &Progress,
     shutdown: &Cancel,
 ) -> Outcome<Option<Worker>> {
+    let args = &server.node;
     let name = args.node_name.clone();
     let name = name.unwrap_or_else(|| machine::name_in(data.path()));
     progress.begin(format!("starting node {name}"));
     let builder = configure(cluster.local_worker(&name), args, data, progress)?;
+    let bound = kubelet_addresses(server).into_iter();
+    let builder = bound.fold(builder, Builder::with_kubelet_address);
     let worker = luthier::env::select! {
         () = shutdown.cancelled() => return Ok(None),
         worker = builder.start() => worker?,

@@ -158,7 +158,7 @@ async fn start(
     for note in rootless::notes() {
         progress.note(&note);
     }
-    match node::start_local(env, &cluster, &args.node, data, &progress, shutdown).await {
+    match node::start_local(env, &cluster, args, data, &progress, shutdown).await {
         Ok(worker) => Ok((cluster, worker)),
         Err(why) => {
             stop(cluster, None, data).await;

@@ -124,12 +124,18 @@ pub(super) fn ports(start: &Start<'_>) -> Findings {
         }
     }
     if start.needs_node().is_ok() {
-        let any = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+        let bound = crate::node::kubelet_addresses(server).first().copied();
+        let ip = bound.unwrap_or(IpAddr::from(Ipv4Addr::UNSPECIFIED));
+        let ip_flag = if server.bind_address == Some(ip) {
+            "--bind-address"
+        } else {
+            "--node-ip"
+        };
         let kubelet = start
             .node
             .kubelet_port
-            .map(|port| SocketAddr::new(any, port));
-        wanted.extend(kubelet.map(|at| (at, "--kubelet-port", "--node-ip")));
+            .map(|port| SocketAddr::new(ip, port));
+        wanted.extend(kubelet.map(|at| (at, "--kubelet-port", ip_flag)));
     }
 
     let mut problems = Vec::new();

@@ -272,17 +272,41 @@ fn every_honoured_flag_of_the_table_has_a_counterpart() {
 #[test]
 fn setting_that_restricts_less_than_in_k3s_is_noted() {
     for (text, expected) in [
-        ("bind-address: 127.0.0.1", "bind-node-ip"),
+        (
+            "bind-address: 127.0.0.1\nnode-ip: 192.0.2.1",
+            "listens at the --node-ip 192.0.2.1",
+        ),
         ("anonymous-auth:", "has no value"),
         ("disable: servicelb", "replaces the file's list"),
-        (
-            "node-label: svccontroller.k3s.cattle.io/enablelb=true",
-            "load balancers",
-        ),
     ] {
         let notes = invocation("server --disable traefik", &[text])
             .unwrap()
             .notes;
         assert!(notes.concat().contains(expected), "{text}: {notes:?}");
+    }
+}
+
+#[test]
+fn kubelet_of_a_server_listens_only_at_the_addresses_that_were_given() {
+    for (text, expected) in [
+        ("node-ip: 192.0.2.1", "[]"),
+        ("bind-address: 0.0.0.0\nnode-ip: 192.0.2.1", "[]"),
+        ("bind-address: 127.0.0.1", "[127.0.0.1]"),
+        (
+            "kubelet-arg: address=127.0.0.1\nbind-address: 127.0.0.1",
+            "[127.0.0.1]",
+        ),
+        ("bind-address: 192.0.2.1\nnode-ip: 192.0.2.1", "[192.0.2.1]"),
+        (
+            "bind-address: 127.0.0.1\nnode-ip: 192.0.2.1",
+            "[127.0.0.1, 192.0.2.1]",
+        ),
+        (
+            "bind-address: 127.0.0.1\nnode-ip: 192.0.2.1\nbind-node-ip: true",
+            "[192.0.2.1]",
+        ),
+    ] {
+        let addresses = crate::node::kubelet_addresses(&server("server", &[text]));
+        assert_eq!(format!("{addresses:?}"), expected, "{text}");
     }
 }

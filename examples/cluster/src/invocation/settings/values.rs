@@ -88,14 +88,6 @@ impl Settings<'_> {
             ("flannel-backend", "none") if self.values("network").is_empty() => {
                 Some("is none, but a CNI plugin attaches pods only with `network: cni`")
             }
-            ("bind-address", "0.0.0.0" | "::") => None,
-            ("bind-address", _) if !self.is_on("disable-agent") && !self.is_on("bind-node-ip") => {
-                Some("binds only the API server: bind-node-ip binds the kubelet's port")
-            }
-            ("node-label", label) if label.starts_with("svccontroller.k3s.cattle.io/") => Some(
-                "does not select the nodes of load balancers: see load-balancer-pool, and the label \
-             node.kubernetes.io/exclude-from-external-load-balancers",
-            ),
             _ => None,
         }
     }
