@@ -169,12 +169,7 @@ fn flags_of_service(invocation: &Invocation) -> Outcome<Option<Doctor>> {
         Ok(Command::Doctor(args)) => Ok(Some(*args)),
         Ok(_) => Ok(None),
         Err(error) => {
-            let text = error.to_string();
-            let cause = text
-                .lines()
-                .next()
-                .unwrap_or_default()
-                .trim_start_matches("error: ");
+            let cause = crate::usage_error::cause(&error);
             let path = unit.path.display();
             Err(format!("{path}: {cause}. Correct that, or run `luthier install` again").into())
         }

@@ -63,6 +63,7 @@ mod token;
 mod uninstall;
 mod unit;
 mod up;
+mod usage_error;
 
 use cli::Command;
 use failure::{Context, Failure, Outcome};

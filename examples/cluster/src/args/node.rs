@@ -172,11 +172,16 @@ pub(crate) enum Component {
     /// The built-in metrics.k8s.io API
     MetricsServer,
     // The parts of k3s that Luthier lacks, and names on which k3s's flag has no effect either.
-    #[value(name = "traefik", hide = true, aliases = [
-        "ccm", "cloud-controller", "coredns", "flannel", "helm-controller", "kube-proxy",
-        "network-policy", "runtimes", "traefik-crd",
-    ])]
-    Absent,
+    Ccm,
+    CloudController,
+    Coredns,
+    Flannel,
+    HelmController,
+    KubeProxy,
+    NetworkPolicy,
+    Runtimes,
+    Traefik,
+    TraefikCrd,
 }
 
 #[derive(Args, Clone, Debug)]

@@ -6,6 +6,7 @@ use crate::{
     args::{Node, Server, StoreKind},
     cli::{Cli, Command},
     discovery, node,
+    usage_error::cause,
 };
 use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
 use luthier::{DataDir, Defaults};
@@ -62,8 +63,8 @@ pub(super) fn complete(
         ));
         words.extend(kept.into_iter().map(OsString::from));
         let parser = discovery::with_found_data_dir(Cli::command());
-        matches = parser.try_get_matches_from(words).map_err(cause)?;
-        *cli = Cli::from_arg_matches(&matches).map_err(cause)?;
+        matches = parser.try_get_matches_from(words).map_err(|e| cause(&e))?;
+        *cli = Cli::from_arg_matches(&matches).map_err(|e| cause(&e))?;
     }
 
     let matches = of_subcommand(&matches);
@@ -145,10 +146,4 @@ fn node_of(cli: &mut Cli) -> Option<(&mut Node, PathBuf)> {
 
 fn of_subcommand(matches: &ArgMatches) -> &ArgMatches {
     matches.subcommand().map_or(matches, |(_, inner)| inner)
-}
-
-fn cause(error: clap::Error) -> String {
-    let text = error.to_string();
-    let line = text.lines().next().unwrap_or_default();
-    line.trim_start_matches("error: ").to_owned()
 }

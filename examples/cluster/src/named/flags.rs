@@ -9,6 +9,7 @@ use crate::{
     config::{has_value_name, is_given},
     doctor::ranges::{is_unused, overlap},
     invocation::Invocation,
+    usage_error::cause,
 };
 use clap::{CommandFactory, parser::ValueSource};
 use ipnet::IpNet;
@@ -57,8 +58,21 @@ pub(super) fn of_new_cluster(cluster: &Cluster, args: &Create) -> Outcome<Vec<St
     Ok(flags)
 }
 
+/// As [`parse`], for an existing cluster, whose files may have moved.
+pub(super) fn parse_recorded(cluster: &Cluster, flags: &[String]) -> Outcome<Server> {
+    parse(cluster, flags).map_err(|why| {
+        let record = cluster.record_file();
+        format!(
+            "{why}\nEach start reads the files that the cluster was created with. Correct them or \
+             put them back, or change the cluster's flags in {}",
+            record.display()
+        )
+        .into()
+    })
+}
+
 /// Returns the settings that the cluster's server takes from `flags` and its configuration file.
-pub(super) fn parse(cluster: &Cluster, flags: &[String]) -> Outcome<Server> {
+fn parse(cluster: &Cluster, flags: &[String]) -> Outcome<Server> {
     match invocation(cluster, flags)?.cli.command {
         Command::Server(server) => Ok(server),
         _ => unreachable!("the command is `server`"),
@@ -77,7 +91,7 @@ fn invocation(cluster: &Cluster, flags: &[String]) -> Outcome<Invocation> {
     let mut words = Vec::from(["luthier", "server", "--data-dir"].map(OsString::from));
     words.push(cluster.data_dir().into());
     words.extend(flags.iter().map(OsString::from));
-    Ok(Invocation::parse(words).map_err(cause)?)
+    Ok(Invocation::parse(words).map_err(|e| cause(&e))?)
 }
 
 fn defaults(cluster: &Cluster, given: &Server) -> Vec<String> {
@@ -136,7 +150,9 @@ fn normalize(given: &[String]) -> Outcome<Vec<String>> {
     let words = ["luthier", "server"]
         .into_iter()
         .chain(given.iter().map(String::as_str));
-    let all = root.try_get_matches_from_mut(words).map_err(cause)?;
+    let all = root
+        .try_get_matches_from_mut(words)
+        .map_err(|e| cause(&e))?;
     let server = root
         .find_subcommand("server")
         .zip(all.subcommand_matches("server"));
@@ -190,11 +206,4 @@ fn name_of(flag: &str) -> &str {
 
 fn has(flags: &[String], name: &str) -> bool {
     flags.iter().any(|flag| name_of(flag) == name)
-}
-
-/// Returns clap's message without the usage, which is another command's.
-fn cause(error: clap::Error) -> String {
-    let text = error.to_string();
-    let message = text.split("\n\nUsage:").next().unwrap_or_default();
-    message.trim_start_matches("error: ").trim_end().to_owned()
 }

@@ -62,7 +62,7 @@ pub(super) async fn start(
     interrupted: &Cancel,
 ) -> Outcome {
     let words = cluster.record()?.flags;
-    let settings = flags::parse(cluster, &words)?;
+    let settings = flags::parse_recorded(cluster, &words)?;
     let mut parts = Parts::default();
     let mut limit = API_TIMEOUT;
     if !wait.is_zero() {

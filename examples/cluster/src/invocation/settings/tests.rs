@@ -69,6 +69,10 @@ fn file_can_supply_a_required_flag() {
 fn mistake_in_a_file_is_reported_with_its_line() {
     for (text, expected) in [
         ("max-pod: 1", "line 1: `max-pod` is not a flag"),
+        ("node_taints: a", "did you mean `node-taint`?"),
+        ("flanel-iface: a", "did you mean `flannel-iface`?"),
+        ("kubelet-arg: maxpods=1", "did you mean `max-pods`?"),
+        ("disable: nginx", "runtimes, traefik"),
         (
             "\nmax-pods: many",
             "line 2: `max-pods` is refused: invalid value 'many':",

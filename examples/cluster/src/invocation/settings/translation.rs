@@ -7,10 +7,11 @@ use crate::{
     envtest::flags as envtest,
     k3s::{self, Flag, Treatment},
     kube_apiserver::features,
+    usage_error::suggestion,
 };
-use clap::CommandFactory;
+use clap::{Arg, Command, CommandFactory};
 use luthier::{kubelet::KubeletOptions, pki};
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 const KUBELET: &str = "kubelet";
 const ONLY_SERVERS: &str = "it applies only to a server";
@@ -41,15 +42,16 @@ impl Settings<'_> {
 
     /// Gives `value` to Luthier's flag `name`.
     fn honour(&mut self, setting: &Setting, name: &str, value: &str) {
-        if let Some(long) = find(self.command, name).and_then(clap::Arg::get_long) {
+        if let Some(long) = find(self.command, name).and_then(Arg::get_long) {
             self.keep(setting.translated(long, value));
         } else if is_flag_of_server(name) {
             self.skip(setting, ONLY_SERVERS);
         } else {
             let command = self.command.get_name();
+            let hint = suggestion(self.command.clone(), name);
             self.refuse(
                 setting,
-                format!("is not a flag that `luthier {command}` reads from a file"),
+                format!("is not a flag that `luthier {command}` reads from a file{hint}"),
             );
         }
     }
@@ -203,7 +205,10 @@ impl Settings<'_> {
             }
             Ok(_) => self.lack(
                 setting,
-                &format!("Luthier has no such setting of {program}"),
+                &format!(
+                    "Luthier has no such setting of {program}{}",
+                    similar_setting(program, name)
+                ),
             ),
             Err(why) => self.refuse(setting, format!("is refused: {why}")),
         }
@@ -223,6 +228,22 @@ impl Settings<'_> {
     fn lack(&mut self, setting: &Setting, reason: &str) {
         self.refuse(setting, format!("is not supported: {reason}"));
     }
+}
+
+/// Returns a question that names the honoured setting of `program` closest to `name`, if any is.
+fn similar_setting(program: &str, name: &str) -> String {
+    let of_program = k3s::FLAGS.iter().filter(|flag| flag.program == program);
+    let honoured = of_program.filter(|flag| flag.treatment == Treatment::Honoured);
+    let mut names = BTreeSet::from_iter(honoured.map(|flag| flag.name));
+    if program == KUBELET {
+        names.extend(KubeletOptions::FLAGS.iter().map(|flag| flag.name));
+    }
+
+    let flags = names.into_iter().map(|name| Arg::new(name).long(name));
+    suggestion(
+        Command::new("luthier").disable_help_flag(true).args(flags),
+        name,
+    )
 }
 
 fn is_flag_of_server(name: &str) -> bool {

@@ -5,7 +5,7 @@ use crate::{
     Context, Outcome, agent,
     args::JoinToken,
     config::{Setting, boolean, find, has_value_name},
-    node, server,
+    node, server, usage_error,
 };
 use clap::{Arg, Command};
 use luthier::kubelet::KubeletOptions;
@@ -154,13 +154,9 @@ fn parse_alone(arg: &Arg, value: &str) -> Outcome {
         return Ok(());
     };
 
-    let text = error.to_string().replace(" for '[value]'", "");
-    let cause = text.trim_start_matches("error: ").split("\n\n").next();
-    Err(
-        Vec::from_iter(cause.unwrap_or_default().lines().map(str::trim))
-            .join(" ")
-            .into(),
-    )
+    Err(usage_error::cause(&error)
+        .replace(" for '[value]'", "")
+        .into())
 }
 
 fn check_for_server(name: &str, value: &str) -> Outcome {
