@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 mod conflicts;
+mod rehearsal;
 
 use crate::{
     args::{

@@ -27,6 +27,8 @@ pub(crate) struct Config {
     pub(crate) nulls: Vec<Setting>,
     /// The parts that could not be read.
     pub(crate) faults: Vec<Remark>,
+    /// The keys that may be in those parts.
+    pub(crate) unread: Vec<String>,
     /// A sentence for the user, if the given file is missing and has drop-ins.
     pub(crate) note: Option<String>,
 }
@@ -35,7 +37,7 @@ impl Config {
     /// Reads `given`, or else the default file, and then the files in `<file>.d` by name. Fails
     /// unless all of them could be read.
     pub(crate) fn load(given: Option<&Path>) -> Outcome<Self> {
-        let config = Self::read(given)?;
+        let config = Self::read(given);
         match config.faults.first() {
             Some(fault) => Err(fault.to_string().into()),
             None => Ok(config),
@@ -43,13 +45,13 @@ impl Config {
     }
 
     /// Reads the configuration of `command` with its faults. It is empty if the command takes none.
-    pub(crate) fn of(command: &Command, given: &ArgMatches) -> Outcome<Self> {
+    pub(crate) fn of(command: &Command, given: &ArgMatches) -> Self {
         if !is_read_by(command) {
-            return Ok(Self::default());
+            return Self::default();
         }
         match given.get_one::<PathBuf>(FILE_ARG) {
             // The default file belongs to the machine's service, not to a cluster in the foreground.
-            None if command.get_name() == "up" => Ok(Self::default()),
+            None if command.get_name() == "up" => Self::default(),
             path => Self::read(path.map(PathBuf::as_path)),
         }
     }
@@ -59,23 +61,35 @@ impl Config {
         (!setting.value.is_empty()).then(|| PathBuf::from(&setting.value))
     }
 
-    fn read(given: Option<&Path>) -> Outcome<Self> {
+    fn read(given: Option<&Path>) -> Self {
+        let mut config = Self::default();
         let main = given.unwrap_or(Path::new(DEFAULT_FILE));
         let directory = main.with_added_extension("d");
-        let drop_ins = drop_ins(&directory).context(directory.display())?;
+        let listed = drop_ins(&directory).context(directory.display());
+        let mut paths = config.or_fault(listed).unwrap_or_default();
 
-        let mut config = Self::default();
-        let is_required = given.is_some() && drop_ins.is_empty();
-        if is_required || main.try_exists().context(main.display())? {
-            config.merge(main)?;
+        let is_required = given.is_some() && paths.is_empty();
+        if is_required || main.try_exists().unwrap_or(true) {
+            paths.insert(0, main.to_owned());
         } else if given.is_some() {
             let file = main.display();
             config.note = Some(format!("{file} does not exist, so only {file}.d applies"));
         }
-        for path in drop_ins {
-            config.merge(&path)?;
+        for path in paths {
+            let merged = config.merge(&path);
+            config.or_fault(merged);
         }
-        Ok(config)
+        config
+    }
+
+    fn or_fault<T>(&mut self, read: Outcome<T>) -> Option<T> {
+        if let Err(why) = &read {
+            self.faults.push(Remark {
+                origin: Origin::Unreadable,
+                text: why.to_string(),
+            });
+        }
+        read.ok()
     }
 
     /// Adds a file. A key replaces its earlier values, and `key+` appends to them.
@@ -89,6 +103,7 @@ impl Config {
                 text,
             });
         }
+        self.unread.extend(file.unread);
         for field in file.fields {
             let name = field.key.strip_suffix('+').unwrap_or(&field.key);
             if name == field.key {
@@ -122,12 +137,13 @@ pub(crate) fn has_value_name(arg: &Arg, names: &[&str]) -> bool {
     own.iter().any(|name| names.contains(&name.as_str()))
 }
 
+pub(crate) fn has_name(arg: &Arg, name: &str) -> bool {
+    arg.get_long() == Some(name) || arg.get_all_aliases().is_some_and(|all| all.contains(&name))
+}
+
 /// Finds a flag that a file may set, by its name or an alias.
 pub(crate) fn find<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
-    let has_name = |arg: &&Arg| {
-        arg.get_long() == Some(key) || arg.get_all_aliases().is_some_and(|all| all.contains(&key))
-    };
-    let found = command.get_arguments().find(has_name);
+    let found = command.get_arguments().find(|arg| has_name(arg, key));
     found.filter(|arg| ![FILE_ARG, "help"].contains(&arg.get_id().as_str()))
 }
 

@@ -1,10 +1,18 @@
 //! The parsing of a command line, together with its configuration file.
 
+mod faults;
+mod line;
 mod recorded;
 mod settings;
 
-use crate::{cli::Cli, config::Config, discovery, failure::Failure, help};
+use crate::{
+    cli::Cli,
+    config::{self, Config},
+    discovery, help,
+};
 use clap::{ArgMatches, Command, CommandFactory, Error, FromArgMatches, error::ErrorKind};
+use faults::Search;
+use line::Line;
 use settings::Settings;
 use std::ffi::OsString;
 
@@ -30,21 +38,12 @@ impl Invocation {
         let mut root = Cli::command().ignore_errors(true);
         let matches = root.try_get_matches_from_mut(&words);
         let matches = matches.map_err(|e| with_help(e, &words))?;
-        let (mut command, mut given) = (&root, &matches);
-        while let Some((name, inner)) = given.subcommand()
-            && let Some(definition) = command.find_subcommand(name)
-        {
-            (command, given) = (definition, inner);
+        let (command, given) = innermost(&root, &matches);
+        if config::is_read_by(command) {
+            let parsed = Self::with_config(command.clone(), root, &words);
+            return parsed.map_err(|e| with_help(e, &words));
         }
-        let invalid = |why: Failure| Error::raw(ErrorKind::InvalidValue, format!("{why}\n"));
-        let config = Config::of(command, given).map_err(invalid)?;
-        let settings = Settings::resolve(command, given, &config);
-        words.extend(settings.words());
-        let strict = discovery::with_found_data_dir(Cli::command());
-        let strict = strict
-            .subcommand_required(false)
-            .arg_required_else_help(false);
-        let all = strict.try_get_matches_from(&words);
+        let all = strict_parser().try_get_matches_from(&words);
 
         // Without a command, the words are flags of `up`, which the root does not know.
         let is_flag_of_up = |error: &Error| error.kind() == ErrorKind::UnknownArgument;
@@ -53,32 +52,58 @@ impl Invocation {
             return Self::parse(words);
         }
 
-        let all = all.map_err(|e| with_origins(with_help(e, &words), &settings))?;
-        let mut cli = Cli::from_arg_matches(&all)?;
-        let mut notes = Vec::new();
-        let completed = recorded::complete(&mut cli, command, words, all, &mut notes);
-        if let Err(why) = completed.and_then(|()| cli.command.check()) {
-            // The cause may be a flag that the user did not type.
-            let why = why.to_string();
-            notes.insert(0, settings.report(Some(&why)).unwrap_or(why));
-            return Err(invalid(notes.join("\n").into()));
-        }
-        if let Some(faults) = settings.report(None) {
-            return Err(invalid(faults.into()));
-        }
+        Ok(Self {
+            cli: Cli::from_arg_matches(&all.map_err(|e| with_help(e, &words))?)?,
+            command: command.clone(),
+            given: given.clone(),
+            config: Config::default(),
+            implied: Vec::new(),
+            notes: Vec::new(),
+        })
+    }
+
+    /// Parses the `words` of a `command` that takes a file. `root` accepts an incomplete line.
+    fn with_config(command: Command, mut root: Command, words: &[OsString]) -> Result<Self, Error> {
+        let mut line = Line::split(&command, words);
+        let mut search = Search::new(&command);
+        search.remove_unreadable(&mut line);
+
+        let matches = root.try_get_matches_from_mut(line.words())?;
+        let (_, given) = innermost(&root, &matches);
+        let config = Config::of(&command, given);
+        let settings = Settings::resolve(&command, given, &config);
+        let (cli, mut notes) = search.finish(line, &settings)?;
 
         notes.extend(config.note.clone());
         notes.extend(settings.notes());
         let implied = settings.words();
         Ok(Self {
             cli,
-            command: command.clone(),
+            command,
             given: given.clone(),
             config,
             implied,
             notes,
         })
     }
+}
+
+fn innermost<'a>(
+    mut command: &'a Command,
+    mut given: &'a ArgMatches,
+) -> (&'a Command, &'a ArgMatches) {
+    while let Some((name, inner)) = given.subcommand()
+        && let Some(definition) = command.find_subcommand(name)
+    {
+        (command, given) = (definition, inner);
+    }
+    (command, given)
+}
+
+fn strict_parser() -> Command {
+    discovery::with_found_data_dir(Cli::command())
+        .subcommand_required(false)
+        .arg_required_else_help(false)
 }
 
 /// Replaces clap's own help, if that is what `error` holds.
@@ -91,16 +116,6 @@ fn with_help(error: Error, words: &[OsString]) -> Error {
     let with_texts = if is_long { help::long } else { help::short };
     let root = with_texts(Cli::command(), "luthier");
     root.try_get_matches_from(words).err().unwrap_or(error)
-}
-
-/// Adds the faults of `settings` to an error of clap, and the places that set the flags in it.
-fn with_origins(error: Error, settings: &Settings) -> Error {
-    let text = error.to_string();
-    let cause = text.trim_start_matches("error: ").split("\n\n").next();
-    match settings.report(cause).filter(|_| error.use_stderr()) {
-        Some(report) => Error::raw(error.kind(), format!("{report}\n")),
-        None => error,
-    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The node of `luthier up`, `luthier server` and `luthier agent`: flags to builder.
 
 use crate::{
-    Outcome,
+    Failure, Outcome,
     args::{NetworkKind, Node, RuntimeKind, Server},
     progress::Progress,
     registries::{PullFlags, docker_config_files},
@@ -44,17 +44,23 @@ pub(crate) fn kubelet_addresses(server: &Server) -> Vec<IpAddr> {
     }
 }
 
-/// Rejects the values that [`configure`] would, before anything is created.
-pub(crate) fn check(args: &Node) -> Outcome {
-    addresses(args)?;
-    args.node_name.as_deref().map(check_name).transpose()?;
+/// Returns the faults of the values that [`configure`] would reject.
+pub(crate) fn faults(args: &Node) -> Vec<Failure> {
+    let mut faults = Vec::from_iter(addresses(args).err());
+    faults.extend(
+        args.node_name
+            .iter()
+            .filter_map(|name| check_name(name).err()),
+    );
+    faults.extend(check_kubelet(args).err());
+    faults.extend(args.node_label.iter().filter_map(|text| label(text).err()));
+    faults.extend(args.node_taint.iter().filter_map(|text| taint(text).err()));
+    faults
+}
+
+fn check_kubelet(args: &Node) -> Outcome {
     ImageCredentials::new(Env::real(), &args.kubelet.options()?)?;
-    args.node_label
-        .iter()
-        .try_for_each(|text| label(text).map(drop))?;
-    args.node_taint
-        .iter()
-        .try_for_each(|text| taint(text).map(drop))
+    Ok(())
 }
 
 /// Starts a server's node and waits until it is ready. Returns `None` if its start is interrupted.
@@ -95,6 +101,26 @@ pub(crate) fn configure(
     data: &DataDir,
     progress: &Progress,
 ) -> Outcome<Builder> {
+    let pull_flags = PullFlags::of(args);
+    let registries = pull_flags.registries(data.path())?;
+    pull_flags.record(data.path())?;
+    if args.registry.private_registry.is_some() && args.runtimes.daemon().is_some() {
+        progress.note(
+            "--private-registry applies only to the oci runtime: a daemon has its own settings",
+        );
+    }
+
+    let options = args.kubelet.options()?;
+    let options = options.with_docker_config(docker_config_files(data.path()));
+    let progress = progress.clone();
+    Ok(with_values(builder, args)?
+        .with_kubelet(|kubelet| kubelet.options(options))
+        .with_registries(registries)
+        .with_progress(move |event| progress.report(event)))
+}
+
+/// Applies the flags that need no data directory.
+pub(crate) fn with_values(builder: Builder, args: &Node) -> Outcome<Builder> {
     fn with<T>(builder: Builder, value: Option<T>, set: fn(Builder, T) -> Builder) -> Builder {
         value.into_iter().fold(builder, set)
     }
@@ -103,14 +129,6 @@ pub(crate) fn configure(
     let mut b = (labels.into_iter()).fold(builder, |b, (key, value)| b.with_label(key, value));
     for text in &args.node_taint {
         b = b.with_taint(taint(text)?);
-    }
-    let pull_flags = PullFlags::of(args);
-    let registries = pull_flags.registries(data.path())?;
-    pull_flags.record(data.path())?;
-    if args.registry.private_registry.is_some() && args.runtimes.daemon().is_some() {
-        progress.note(
-            "--private-registry applies only to the oci runtime: a daemon has its own settings",
-        );
     }
     if !args.host_programs {
         b = b.without_host_programs();
@@ -122,7 +140,7 @@ pub(crate) fn configure(
         RuntimeKind::Process => worker::RuntimeKind::Process,
         RuntimeKind::Oci => worker::RuntimeKind::Oci,
     });
-    let (net, progress) = (args.network.clone(), progress.clone());
+    let net = args.network.clone();
     let network = net.network.map(|kind| match kind {
         NetworkKind::Ptp => worker::NetworkKind::Ptp,
         NetworkKind::Bridge => worker::NetworkKind::Bridge,
@@ -166,14 +184,9 @@ pub(crate) fn configure(
     b = with(b, net.cluster_domain, Builder::with_cluster_domain);
     b = with(b, net.resolv_conf, Builder::with_resolv_conf);
     b = with(b, storage, Builder::with_local_storage_path);
-    let options = args.kubelet.options()?;
-    let options = options.with_docker_config(docker_config_files(data.path()));
     Ok(b.for_command_line()
         .with_max_pods(args.max_pods)
-        .with_kubelet(|kubelet| kubelet.options(options))
-        .with_allowed_unsafe_sysctls(&args.allowed_unsafe_sysctls)
-        .with_registries(registries)
-        .with_progress(move |event| progress.report(event)))
+        .with_allowed_unsafe_sysctls(&args.allowed_unsafe_sysctls))
 }
 
 pub(crate) fn check_name(text: &str) -> Outcome {

@@ -33,18 +33,24 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
 
     let (_, profiles) =
         components::scheduler_config_with(args.scheduler_config.as_deref(), proxies.clone())?;
+    let access = args.access.to_access(&args.enable_admission_plugins);
+    let b = ControlPlane::builder(env.clone())
+        .data_dir(data)
+        .with_scheduler(profiles.with_pod_groups(args.enable_pod_groups))
+        .with_api(|api| api.with_access(access).with_proxies(proxies));
+    with_token(with_values(b, args)?, &args.clustering, data)
+}
+
+/// Applies the flags that need neither the data directory nor another file.
+pub(crate) fn with_values(builder: Builder, args: &Server) -> Outcome<Builder> {
     let local_storage = !args.disable.contains(&Component::LocalStorage);
     let not_ready = args.default_not_ready_toleration_seconds;
     let unreachable = args.default_unreachable_toleration_seconds;
-    let mut b = ControlPlane::builder(env.clone())
-        .data_dir(data)
+    let mut b = builder
         .listen((bind_address(args), args.https_listen_port))
         .with_cluster_network(cluster_network(args))
         .with_controllers(args.loops.options().with_local_storage(local_storage))
-        .with_scheduler(profiles.with_pod_groups(args.enable_pod_groups))
         .with_api(move |api| api.with_default_toleration_seconds(not_ready, unreachable));
-    let access = args.access.to_access(&args.enable_admission_plugins);
-    b = b.with_api(|api| api.with_access(access).with_proxies(proxies));
     if let Some(seats) = args.max_requests_inflight {
         b = b.with_api(move |api| api.with_max_requests_inflight(seats.get()));
     }
@@ -84,7 +90,13 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
     if args.clustering.cluster_init {
         b = b.with_cluster_init();
     }
-    join(datastore(b, args)?, &args.clustering, data)
+    if let Some(server) = &args.clustering.server {
+        b = b.join(server);
+        if args.clustering.learner {
+            b = b.with_learner();
+        }
+    }
+    datastore(b, args)
 }
 
 /// Describes where the API listens. `local` is its address for clients on this machine.
@@ -177,8 +189,8 @@ fn datastore(mut b: Builder, args: &Server) -> Outcome<Builder> {
     Ok(b.with_etcd_compaction_interval(args.etcd_compaction_interval))
 }
 
-fn join(mut b: Builder, args: &Clustering, data: &DataDir) -> Outcome<Builder> {
-    let Some(server) = &args.server else {
+fn with_token(b: Builder, args: &Clustering, data: &DataDir) -> Outcome<Builder> {
+    if args.server.is_none() {
         if args.token.token.is_some() || args.token.token_file.is_some() {
             tracing::warn!(
                 "a token has no effect without --server: `luthier token create` issues the tokens \
@@ -186,13 +198,12 @@ fn join(mut b: Builder, args: &Clustering, data: &DataDir) -> Outcome<Builder> {
             );
         }
         return Ok(b);
-    };
+    }
     let token = match agent::token(&args.token) {
         Err(_) if data.has_store() => None, // a member needs none
         token => token?,
     };
-    b = each(b.join(server), token, Builder::with_token);
-    Ok(if args.learner { b.with_learner() } else { b })
+    Ok(each(b, token, Builder::with_token))
 }
 
 pub(crate) fn node_ports(text: &str) -> Outcome<RangeInclusive<u16>> {

@@ -1,15 +1,15 @@
 //! Flags whose values contradict each other. They are refused before anything is created.
 
 use crate::{
-    Outcome,
+    Failure,
     args::{Node, RuntimeKind, Server, StoreKind, install::Role},
     cli::Command,
     node, rootless,
 };
 
 impl Command {
-    /// Rejects flags that cannot all take effect.
-    pub(crate) fn check(&self) -> Outcome {
+    /// Returns the reasons why the flags cannot all take effect.
+    pub(crate) fn conflicts(&self) -> Vec<Failure> {
         match self {
             Self::Up(up) => check_server(&up.server),
             Self::Server(server) => check_server(server),
@@ -20,16 +20,18 @@ impl Command {
                 Role::Server(server) => check_server(server),
                 // A service that knows no server would be restarted forever.
                 Role::Agent(agent) if agent.server.is_none() => {
-                    Err("an agent's service requires --server".into())
+                    let mut faults = check_agent(&agent.node);
+                    faults.push("an agent's service requires --server".into());
+                    faults
                 }
                 Role::Agent(agent) => check_agent(&agent.node),
             },
-            _ => Ok(()),
+            _ => Vec::new(),
         }
     }
 }
 
-fn check_server(args: &Server) -> Outcome {
+fn check_server(args: &Server) -> Vec<Failure> {
     let Server {
         clustering, node, ..
     } = args;
@@ -38,7 +40,7 @@ fn check_server(args: &Server) -> Outcome {
     let is_same = |a: u16, b: Option<u16>| a != 0 && Some(a) == b;
     let kubelet_port = node.kubelet_port.filter(|_| !args.disable_agent);
     let peer_port = has_peers.then_some(clustering.peer_port);
-    refuse(&[
+    let mut faults = present(&[
         (
             is_same(args.https_listen_port, peer_port),
             "--https-listen-port and --peer-port name the same port",
@@ -55,30 +57,28 @@ fn check_server(args: &Server) -> Outcome {
             args.disable_agent && (node.runtimes.is_set() || node.kubelet.is_set()),
             "--disable-agent runs no pods here: remove it, or the flags of the kubelet and its runtimes",
         ),
-    ])?;
-    check_rootless(node, rootless::obstacle(args))?;
-    if args.disable_agent {
-        Ok(())
-    } else {
-        check_node(node)
+    ]);
+    faults.extend(check_rootless(node, rootless::obstacle(args)));
+    if !args.disable_agent {
+        faults.extend(check_node(node));
     }
+    faults
 }
 
-fn check_agent(args: &Node) -> Outcome {
-    check_rootless(args, Some(rootless::ONE_NODE))?;
-    check_node(args)
+fn check_agent(args: &Node) -> Vec<Failure> {
+    let mut faults = check_node(args);
+    faults.extend(check_rootless(args, Some(rootless::ONE_NODE)));
+    faults
 }
 
-fn check_rootless(args: &Node, obstacle: Option<&str>) -> Outcome {
-    match obstacle.filter(|_| args.rootless == Some(true)) {
-        Some(why) => Err(format!("--rootless cannot work: {why}").into()),
-        None => Ok(()),
-    }
+fn check_rootless(args: &Node, obstacle: Option<&str>) -> Option<Failure> {
+    let why = obstacle.filter(|_| args.rootless == Some(true))?;
+    Some(format!("--rootless cannot work: {why}").into())
 }
 
-fn check_node(args: &Node) -> Outcome {
+fn check_node(args: &Node) -> Vec<Failure> {
     let only_programs = args.runtime == Some(RuntimeKind::Process) && !args.runtimes.is_set();
-    refuse(&[
+    let mut faults = present(&[
         (
             only_programs && !args.host_programs,
             "--runtime process runs only host programs, which --host-programs=false forbids",
@@ -88,16 +88,15 @@ fn check_node(args: &Node) -> Outcome {
             "--disable-default-registry-endpoint cannot restrict the pulls of containerd, CRI-O or \
          Docker: configure the daemon instead",
         ),
-    ])?;
-    if let Some(why) = args.network.mesh_conflict() {
-        return Err(why.into());
-    }
-    node::check(args)
+    ]);
+    faults.extend(args.network.mesh_conflict().map(Failure::from));
+    faults.extend(node::faults(args));
+    faults
 }
 
-fn refuse(conflicts: &[(bool, &str)]) -> Outcome {
-    let found = conflicts.iter().find(|(is_present, _)| *is_present);
-    found.map_or(Ok(()), |(_, why)| Err((*why).into()))
+fn present(conflicts: &[(bool, &str)]) -> Vec<Failure> {
+    let found = conflicts.iter().filter(|(is_present, _)| *is_present);
+    found.map(|(_, why)| (*why).into()).collect()
 }
 
 #[cfg(test)]

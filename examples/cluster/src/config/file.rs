@@ -20,6 +20,8 @@ pub(super) struct File {
     pub(super) fields: Vec<Field>,
     /// These never quote a value, which may be a secret.
     pub(super) faults: Vec<(usize, String)>,
+    /// The keys whose values may be lost to those faults.
+    pub(super) unread: Vec<String>,
 }
 
 #[derive(Copy, Clone, Default, PartialEq)]
@@ -52,6 +54,11 @@ pub(super) fn parse(text: &str) -> File {
             Err(error) => {
                 let fault = format!("invalid YAML: {}", error.info());
                 reader.file.faults.push((error.marker().line(), fault));
+                let keys = text.lines().filter_map(|line| line.split_once(':'));
+                reader
+                    .file
+                    .unread
+                    .extend(keys.map(|(key, _)| key.trim().to_owned()));
                 break;
             }
         }
@@ -139,6 +146,8 @@ impl Reader {
             Expected::End => "expected only one YAML document",
         };
         self.file.faults.push((line, fault.to_owned()));
+        let key = self.file.fields.last().map(|field| field.key.clone());
+        self.file.unread.extend(key);
 
         match self.expected {
             // The value follows, and must not be quoted as an unknown key.

@@ -4,6 +4,8 @@ use std::{fmt, path::PathBuf};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Origin {
+    /// A file or a folder that cannot be read, which the remark itself names.
+    Unreadable,
     Line(PathBuf, usize),
     CommandLine,
 }
@@ -66,13 +68,25 @@ impl Setting {
             text: format!("`{dashes}{}` {predicate}", self.written),
         }
     }
+
+    /// Returns the name with its file and line, unless it is on the command line.
+    pub(crate) fn place(&self) -> Option<String> {
+        let Origin::Line(file, line) = &self.origin else {
+            return None;
+        };
+        Some(format!(
+            "`{}` in {}, line {line}",
+            self.written,
+            file.display()
+        ))
+    }
 }
 
 impl fmt::Display for Remark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.origin {
             Origin::Line(file, line) => write!(f, "{}: line {line}: {}", file.display(), self.text),
-            Origin::CommandLine => f.write_str(&self.text),
+            Origin::Unreadable | Origin::CommandLine => f.write_str(&self.text),
         }
     }
 }

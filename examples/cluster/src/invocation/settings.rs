@@ -10,14 +10,12 @@ mod tests;
 mod translation;
 mod values;
 
+use super::line::Entry;
 use crate::{
     config::{self, Config, Origin, Remark, Setting, find, is_given},
     k3s::Flag,
 };
-use clap::{
-    Arg, ArgAction, ArgMatches, Command,
-    error::{ContextKind, ContextValue},
-};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
@@ -39,8 +37,8 @@ pub(super) struct Settings<'a> {
     /// The settings of Luthier's own flags, by name.
     own: BTreeMap<String, Vec<Setting>>,
     /// The flags that lack a value because it was refused.
-    refused: BTreeSet<String>,
-    faults: BTreeSet<Remark>,
+    pub(super) refused: BTreeSet<String>,
+    pub(super) faults: BTreeSet<Remark>,
     notes: BTreeSet<Remark>,
 }
 
@@ -51,7 +49,7 @@ impl<'a> Settings<'a> {
             command,
             given,
             own: BTreeMap::new(),
-            refused: BTreeSet::new(),
+            refused: config.unread.iter().cloned().collect(),
             faults: config.faults.iter().cloned().collect(),
             notes: config
                 .nulls
@@ -59,9 +57,6 @@ impl<'a> Settings<'a> {
                 .map(|null| null.remark("has no value, and stays unset"))
                 .collect(),
         };
-        if !config::is_read_by(command) {
-            return settings;
-        }
 
         // Luthier's own flags come first, because some translations depend on them.
         let mut all = settings.collect(config);
@@ -98,48 +93,18 @@ impl<'a> Settings<'a> {
         self.notes.iter().map(Remark::to_string)
     }
 
-    /// Returns a line for each fault, or `None` if no setting is at fault. `error` is that of the
-    /// whole command line, and is listed with the places that set its flags.
-    pub(super) fn report(&self, error: Option<&str>) -> Option<String> {
-        let mut lines = Vec::from_iter(self.faults.iter().map(Remark::to_string));
-
-        // A flag that was left out may be the only cause of the error.
-        let is_consequence = |error: &str| self.refused.iter().any(|name| names(error, name));
-        if let Some(error) = error.filter(|error| !is_consequence(error)) {
-            let named = self
-                .own
-                .values()
-                .flatten()
-                .filter(|one| names(error, &one.name) || self.requires_flag_in(error, one));
-            let places = BTreeSet::from_iter(named.map(|one| one.remark("is involved")));
-            if !lines.is_empty() || !places.is_empty() {
-                lines.push(error.to_owned());
-                lines.extend(places.iter().map(Remark::to_string));
-            }
-        }
-        (!lines.is_empty()).then(|| lines.join("\n"))
+    /// Returns the valid settings with their words.
+    pub(super) fn entries(&self) -> impl Iterator<Item = Entry> {
+        self.own.values().flatten().map(|setting| Entry {
+            setting: setting.clone(),
+            words: vec![self.word(setting)],
+        })
     }
 
     fn word(&self, Setting { name, value, .. }: &Setting) -> OsString {
         match find(self.command, name) {
             Some(arg) if !arg.get_action().takes_values() => format!("--{name}").into(),
             _ => format!("--{name}={value}").into(),
-        }
-    }
-
-    /// Returns whether `setting` requires a flag that `error` names. clap names only the latter.
-    fn requires_flag_in(&self, error: &str, setting: &Setting) -> bool {
-        let command = self.command.clone().ignore_errors(false);
-        let Err(alone) =
-            command.try_get_matches_from([OsString::from("luthier"), self.word(setting)])
-        else {
-            return false;
-        };
-        match alone.get(ContextKind::InvalidArg) {
-            Some(ContextValue::Strings(missing)) => {
-                missing.iter().any(|flag| error.contains(flag.as_str()))
-            }
-            _ => false,
         }
     }
 
@@ -234,8 +199,10 @@ impl<'a> Settings<'a> {
         for setting in Vec::from_iter(self.own.values().filter_map(|all| all.first().cloned())) {
             let rivals =
                 find(command, &setting.name).map(|arg| command.get_arg_conflicts_with(arg));
-            let mut rivals = rivals.into_iter().flatten().filter_map(Arg::get_long);
-            if let Some(rival) = rivals.find(|name| !self.values(name).is_empty()) {
+            for rival in rivals.into_iter().flatten().filter_map(Arg::get_long) {
+                if self.values(rival).is_empty() {
+                    continue;
+                }
                 self.refuse(&setting, format!("cannot be used with `{rival}`"));
                 self.own.remove(&setting.name);
             }
@@ -306,10 +273,4 @@ fn items(arg: &Arg, setting: &Setting) -> Vec<Setting> {
     items
         .map(|item| setting.translated(&setting.name, item.trim()))
         .collect()
-}
-
-/// Returns whether a message names a flag. The kubelet's errors leave out the dashes.
-fn names(message: &str, flag: &str) -> bool {
-    let mut words = message.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
-    words.any(|word| word.contains('-') && word.trim_start_matches('-') == flag)
 }

@@ -15,6 +15,7 @@ fn parse(words: &str, texts: &[&str]) -> Result<Command, String> {
 }
 
 fn invocation(words: &str, texts: &[&str]) -> Result<Invocation, String> {
+    crate::terms::install();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("config.yaml");
     fs::write(&file, texts[0]).unwrap();
@@ -31,6 +32,14 @@ fn server(words: &str, texts: &[&str]) -> Server {
     match parse(words, texts).unwrap() {
         Command::Server(server) => server,
         other => panic!("{other:?}"),
+    }
+}
+
+#[track_caller]
+fn assert_lines(text: &str, expected: &[&str]) {
+    assert_eq!(text.lines().count(), expected.len(), "{text}");
+    for (line, part) in text.lines().zip(expected) {
+        assert!(line.contains(part), "{part}: {text}");
     }
 }
 
@@ -61,7 +70,7 @@ fn drop_ins_replace_or_append_and_the_command_line_wins() {
 fn file_can_supply_a_required_flag() {
     let refusal = parse("install agent", &[""]).unwrap_err();
     assert!(refusal.contains("--server"), "{refusal}");
-    parse("agent", &["server: https://a:6443"]).unwrap();
+    parse("agent --bind-node-ip", &["node-ip: 192.0.2.1"]).unwrap();
     parse("install agent", &["server: https://a:6443"]).unwrap();
 }
 
@@ -84,7 +93,10 @@ fn mistake_in_a_file_is_reported_with_its_line() {
         ),
         ("anonymous-auth: ''", "expected true or false"),
         ("bind-address: ''", "`bind-address` is refused"),
-        ("oidc-client-id: a", "line 1: `oidc-client-id` is involved"),
+        (
+            "oidc-client-id: a",
+            "line 1: `oidc-client-id` requires --oidc-issuer-url",
+        ),
         ("cluster-init: maybe", "expected true or false"),
         ("node-label:\n  a: b", "line 2: expected a flag's value"),
         ("max-pods=1", "expected `flag-name: value`"),
@@ -116,12 +128,98 @@ fn all_faults_of_all_files_are_reported_in_order_without_secrets() {
         "line 8: `datastore-endpoint` is refused: Luthier has no mysql",
         "1.yaml: line 1: `cluster-cidr`",
         "line 2: `docker` cannot be used with `runtime`",
-        "the same port",
-        "line 4: `kubelet-port`",
+        "line 4: `kubelet-port` is refused: --https-listen-port and --kubelet-port",
     ];
-    assert_eq!(error.lines().count(), expected.len(), "{error}");
-    for (line, part) in error.lines().zip(expected) {
-        assert!(line.contains(part) && !line.contains("secret"), "{error}");
+    assert_lines(&error, &expected);
+    assert!(!error.contains("secret"), "{error}");
+}
+
+#[test]
+fn missing_partners_contradictions_and_the_faults_of_a_start_are_reported_together() {
+    let lines = [
+        ("oidc-client-id: a", "requires --oidc-issuer-url"),
+        ("bind-node-ip: true", "requires --node-ip"),
+        ("node-external-ip: 127.0.0.1", "cannot reach 127.0.0.1"),
+        ("kubelet-port: 6443", "the same port"),
+        ("cluster-cidr: 10.43.0.0/16", "overlaps --service-cidr"),
+        ("cni-timeout: 5s", "requires --network cni"),
+        ("mtu: 5", "--mtu is 5"),
+        ("pause-image: a", "only to Docker"),
+        ("eviction-soft: memory.available<1Gi", "grace"),
+        ("horizontal-pod-autoscaler-tolerance: -1", "a number from 0"),
+        ("virtual-ip: 127.0.0.2", "unicast address"),
+        (
+            "authentication-config: /dev/null",
+            "authentication configuration",
+        ),
+    ];
+
+    let error = parse("server", &[&lines.map(|(line, _)| line).join("\n")]).unwrap_err();
+
+    assert_lines(&error, &lines.map(|(_, fault)| fault));
+    for (index, fault) in error.lines().enumerate() {
+        assert!(
+            fault.contains(&format!("config.yaml: line {}: ", index + 1)),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn error_of_syntax_hides_no_fault_of_another_file_or_of_the_command_line() {
+    let words = "server --max-pods many --typo --node-label a -i 1.2.3 --learner";
+    let texts = [
+        "docker-endpoint: /a\nmtu: 1400: 2\ndocker: true",
+        "cni-timeout: 5s",
+    ];
+
+    let error = parse(words, &texts).unwrap_err();
+
+    assert_lines(
+        &error,
+        &[
+            "config.yaml: line 2: invalid YAML",
+            "1.yaml: line 1: `cni-timeout`",
+            "`--learner` requires --server",
+            "'1.2.3'",
+            "'many'",
+            "--node-label",
+            "'--typo'",
+        ],
+    );
+}
+
+#[test]
+fn unreadable_file_hides_no_fault_of_its_drop_ins() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("a.yaml");
+    fs::create_dir(&file).unwrap();
+    fs::create_dir(dir.path().join("a.yaml.d")).unwrap();
+    fs::write(dir.path().join("a.yaml.d/b.yaml"), "selinux: true").unwrap();
+
+    let words = vec!["luthier".into(), "server".into(), "-c".into(), file.into()];
+    let error = Invocation::parse(words).unwrap_err().to_string();
+
+    assert_lines(&error, &["a.yaml: Is a directory", "b.yaml: line 1"]);
+}
+
+#[test]
+fn consequence_of_another_fault_is_not_reported() {
+    for (text, expected) in [
+        ("node-ip: a\nbind-node-ip: true", "line 1: `node-ip`"),
+        ("network: cmi\ncni-timeout: 5s", "line 1: `network`"),
+        (
+            "docker: true\nruntime: oci\npause-image: a",
+            "line 1: `docker`",
+        ),
+        ("server: https://a:6443\ntoken: shared", "line 2: `token`"),
+        ("server: https://a:6443\nlearner: true", "requires --token"),
+        (
+            "cluster-cidr: 10.0.0.0/8\nservice-cidr: 10.1.0.0/16",
+            "(see `service-cidr` in",
+        ),
+    ] {
+        assert_lines(&parse("server", &[text]).unwrap_err(), &[expected]);
     }
 }
 

@@ -1,0 +1,116 @@
+//! The checks that a start would make one after the other, run before anything is created.
+
+use crate::{
+    Context, Failure, Outcome, agent,
+    args::{Agent, JoinToken, Node, Server, install::Role},
+    cli::Command,
+    components,
+    discovery::LOCAL_DATA_DIR,
+    node, server,
+};
+use luthier::{ControlPlane, Worker, env::Env, runtime_oci::Registries};
+use std::path::Path;
+use tracing::{Dispatch, dispatcher};
+
+impl Command {
+    /// Returns the first fault of each part that would start.
+    pub(crate) fn rehearse(&self, reads_files: bool) -> Vec<Failure> {
+        // The start itself logs the warnings.
+        let checks = dispatcher::with_default(&Dispatch::none(), || self.checks(reads_files));
+        checks.into_iter().filter_map(Result::err).collect()
+    }
+
+    fn checks(&self, reads_files: bool) -> Vec<Outcome> {
+        match self {
+            Self::Up(up) => starting_server(&up.server, reads_files),
+            Self::Server(args) => starting_server(args, reads_files),
+            Self::Agent(args) => starting_agent(args, reads_files),
+            Self::Doctor(doctor) => {
+                let args = &doctor.up.server;
+                if doctor.agent {
+                    of_node(&args.node, args.clustering.server.as_deref(), reads_files)
+                } else {
+                    of_server(args, is_new(args), reads_files)
+                }
+            }
+            // A service may be installed before its files, and has another default directory.
+            Self::Install(install) => match &install.role {
+                Role::Server(args) => {
+                    let has_own_dir = args.data.data_dir != Path::new(LOCAL_DATA_DIR);
+                    of_server(args, has_own_dir && is_new(args), false)
+                }
+                Role::Agent(args) => of_node(&args.node, args.server.as_deref(), false),
+            },
+            _ => Vec::new(),
+        }
+    }
+}
+
+fn starting_server(args: &Server, reads_files: bool) -> Vec<Outcome> {
+    let mut checks = of_server(args, is_new(args), reads_files);
+    if args.clustering.server.is_some() && is_new(args) {
+        checks.push(check_token(&args.clustering.token));
+    }
+    checks
+}
+
+fn starting_agent(args: &Agent, reads_files: bool) -> Vec<Outcome> {
+    let mut checks = of_node(&args.node, args.server.as_deref(), reads_files);
+    if args.server.is_some() && lacks(&args.data.data_dir, "pki") {
+        checks.push(check_token(&args.token));
+    }
+    checks
+}
+
+fn of_server(args: &Server, is_new: bool, reads_files: bool) -> Vec<Outcome> {
+    let env = Env::real();
+    let builder = ControlPlane::builder(env.clone()).data_dir(args.data.data_dir.clone());
+    let builder = server::with_values(builder, args);
+    let mut checks = vec![builder.and_then(|b| b.check(is_new, reads_files).map_err(Into::into))];
+
+    if reads_files {
+        checks.push(args.access.to_access(&[]).check(&env).map_err(Into::into));
+        checks.push(components::scheduler_config(args.scheduler_config.as_deref()).map(drop));
+    }
+    if !args.disable_agent {
+        checks.extend(of_node(&args.node, None, reads_files));
+    }
+    checks
+}
+
+fn of_node(args: &Node, servers: Option<&str>, reads_files: bool) -> Vec<Outcome> {
+    let mut builder = Worker::builder(Env::real());
+    if let Some(urls) = servers {
+        builder = builder.join(urls);
+    }
+    let builder = node::with_values(builder, args);
+    let mut checks = vec![builder.and_then(|b| b.check().map_err(Into::into))];
+
+    if reads_files && let Some(file) = &args.registry.private_registry {
+        checks.push(Registries::load(file).map(drop).map_err(Into::into));
+    }
+    checks
+}
+
+fn check_token(args: &JoinToken) -> Outcome {
+    match (&args.token, &args.token_file) {
+        (None, None) => Err(
+            "--server requires --token or --token-file at the first start: \
+            `luthier token create` prints an agent's, and `luthier member add` a server's"
+                .into(),
+        ),
+        // A pipe can be read only once.
+        (_, Some(file)) if file.exists() && !file.is_file() => Ok(()),
+        (_, Some(_)) => agent::token(args).map(drop),
+        (Some(_), None) => agent::token(args).map(drop).context("--token"),
+    }
+}
+
+/// Returns whether the server's directory has neither a store nor the record of an external one.
+fn is_new(args: &Server) -> bool {
+    lacks(&args.data.data_dir, "store") && lacks(&args.data.data_dir, "datastore")
+}
+
+fn lacks(data_dir: &Path, name: &str) -> bool {
+    matches!(data_dir.join(name).try_exists(), Ok(false))
+}
