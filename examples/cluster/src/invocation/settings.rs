@@ -115,8 +115,8 @@ impl<'a> Settings<'a> {
             let name = setting.name.as_str();
             if self.typed(name).is_empty() || (name.ends_with("-arg") && name != KUBELET_ARG) {
                 all.push(setting.clone());
-            } else if find(self.command, name).is_some_and(is_repeatable) {
-                self.skip(setting, "the command line replaces the file's list");
+            } else if let Some(arg) = find(self.command, name) {
+                self.note_replaced(arg, setting, &self.typed(name), "the command line");
             }
         }
 
@@ -132,9 +132,7 @@ impl<'a> Settings<'a> {
     /// Applies the order of precedence to the settings of one flag, and splits or joins lists.
     fn merge(&mut self, arg: &Arg, mut all: Vec<Setting>) -> Vec<Setting> {
         let typed = self.typed(arg.get_long().unwrap_or_default());
-        if !typed.is_empty() || all.iter().any(|one| !one.is_fallback) {
-            all.retain(|one| !one.is_fallback);
-        }
+        self.give_way(arg, &mut all, |one| one.is_fallback, "a flag");
 
         if is_repeatable(arg) {
             let mut seen = BTreeSet::from_iter(typed);
@@ -144,9 +142,12 @@ impl<'a> Settings<'a> {
                 .collect();
         }
 
-        if !typed.is_empty() || all.iter().any(|one| one.origin == Origin::CommandLine) {
-            all.retain(|one| one.origin == Origin::CommandLine);
-        }
+        self.give_way(
+            arg,
+            &mut all,
+            |one| one.origin != Origin::CommandLine,
+            "the command line",
+        );
         let Some(mut last) = all.last().cloned() else {
             return Vec::new();
         };
@@ -164,6 +165,53 @@ impl<'a> Settings<'a> {
             self.refuse(&last, why);
         }
         Vec::from_iter(typed.is_empty().then_some(last))
+    }
+
+    /// Removes the weaker settings of a flag, if `source` gives it a value too.
+    fn give_way(
+        &mut self,
+        arg: &Arg,
+        all: &mut Vec<Setting>,
+        is_weaker: fn(&Setting) -> bool,
+        source: &str,
+    ) {
+        let mut stronger = self.typed(arg.get_long().unwrap_or_default());
+        stronger.extend(
+            all.iter()
+                .filter(|one| !is_weaker(one))
+                .map(|one| one.value.clone()),
+        );
+        if stronger.is_empty() {
+            return;
+        }
+        for weaker in all.extract_if(.., |one| is_weaker(one)) {
+            self.note_replaced(arg, &weaker, &stronger, source);
+        }
+    }
+
+    /// Notes each item of a list that `replacement` lacks, because it may be a restriction.
+    fn note_replaced(
+        &mut self,
+        arg: &Arg,
+        setting: &Setting,
+        replacement: &[String],
+        source: &str,
+    ) {
+        if !is_repeatable(arg) && !config::has_value_name(arg, &values::LISTS) {
+            return;
+        }
+
+        let kept = format!(",{},", replacement.join(","));
+        for Setting { value, .. } in items(arg, setting) {
+            if value.is_empty() || kept.contains(&format!(",{value},")) {
+                continue;
+            }
+            // The flags of k3s include tokens, and a URL may have a password.
+            let is_secret = Flag::of_k3s(&setting.name).is_some() || value.contains('@');
+            let item = if is_secret { "a value" } else { value.as_str() };
+            let text = format!("loses {item}: {source} replaces the file's list");
+            self.notes.insert(setting.remark(text));
+        }
     }
 
     /// Drops the settings that k3s accepts although they have no effect.

@@ -412,3 +412,49 @@ fn kubelet_of_a_server_listens_only_at_the_addresses_that_were_given() {
         assert_eq!(format!("{addresses:?}"), expected, "{text}");
     }
 }
+
+#[test]
+fn each_item_that_a_replaced_list_loses_is_noted() {
+    let kubelet = tempfile::NamedTempFile::new().unwrap();
+    let fields = "kind: KubeletConfiguration\nregisterWithTaints: [{key: k, effect: NoExecute}]";
+    fs::write(&kubelet, fields).unwrap();
+    let with_fields = format!("kubelet-arg: config={}", kubelet.path().display());
+
+    for (flag, text, lost) in [
+        (
+            "node-taint=a:NoSchedule",
+            "node-taint: a:NoSchedule,b:NoExecute",
+            "b:NoExecute",
+        ),
+        (
+            "node-taint=a:NoSchedule",
+            with_fields.as_str(),
+            "k=:NoExecute",
+        ),
+        (
+            "disable=traefik",
+            "disable: [traefik, servicelb]",
+            "servicelb",
+        ),
+        (
+            "kubelet-arg=max-pods=5",
+            "kubelet-arg: pod-max-pids=9",
+            "pod-max-pids=9",
+        ),
+        (
+            "kube-reserved=cpu=1",
+            "kube-reserved: memory=1Gi",
+            "memory=1Gi",
+        ),
+        (
+            "kube-reserved=cpu=1",
+            "kubelet-arg: kube-reserved=memory=1Gi",
+            "memory=1Gi",
+        ),
+    ] {
+        let notes = invocation(&format!("server --{flag}"), &[text])
+            .unwrap()
+            .notes;
+        assert_lines(&notes.join("\n"), &[&format!("loses {lost}: ")]);
+    }
+}
