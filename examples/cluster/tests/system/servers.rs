@@ -2,6 +2,7 @@
 
 use crate::sandbox::Sandbox;
 use luthier_lab::Daemon;
+use std::net::TcpStream;
 
 /// Starts an additional server in `new`, joined through the API of `first`.
 fn join(first: &Sandbox, new: &Sandbox, more: &[&str]) -> Daemon {
@@ -92,6 +93,40 @@ fn cluster_grows_to_three_servers_and_leader_kill_loses_no_write() {
     ));
     assert!(!third.wait(), "a removed server must exit with an error");
     assert!(third.log().contains("removed this member"));
+}
+
+#[test]
+fn kubelet_listens_only_at_the_given_addresses_and_every_server_reaches_it() {
+    let [a, b] = [Sandbox::new(), Sandbox::new()];
+    let start = |more: &[&str]| {
+        let data = format!("--data-dir={}", a.data().display());
+        let flags = [
+            "server",
+            &data,
+            "--node-name=a",
+            "--bind-address",
+            &a.address,
+        ];
+        a.run("server", &[&flags[..], more].concat(), "node a is ready")
+    };
+    let open_addresses = || {
+        let all = [a.address.as_str(), "127.0.0.1", "127.0.0.2"].into_iter();
+        Vec::from_iter(all.filter(|ip| TcpStream::connect((*ip, 10250)).is_ok()))
+    };
+    let probe = "kubectl get --raw /api/v1/nodes/a/proxy/livez";
+
+    let mut server = start(&["--node-ip=127.0.0.2"]);
+    assert_eq!(open_addresses(), [a.address.as_str(), "127.0.0.2"]);
+    assert_eq!(a.sh(probe), "ok");
+    server.signal("TERM");
+    assert!(server.wait());
+
+    // The Node now has an address at which its kubelet does not listen.
+    let _server = start(&[]);
+    let _second = join(&a, &b, &[]);
+    assert_eq!(open_addresses(), [a.address.as_str()]);
+    assert_eq!(a.sh(probe), "ok");
+    assert_eq!(b.sh(probe), "ok");
 }
 
 #[test]

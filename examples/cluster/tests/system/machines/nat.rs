@@ -104,6 +104,14 @@ fn machines_port_is_proxied_although_the_tunnel_comes_from_another_address() {
         testbed.cluster.start_with_defaults(1, flags).unwrap();
         await_output(&testbed, &probe, "1");
     }
+
+    // The tunnel also finds a kubelet that does not listen on loopback.
+    testbed.cluster.kill(1);
+    let flags = [&*node_ip, "--bind-node-ip"];
+    testbed.cluster.start_with_defaults(1, &flags).unwrap();
+    testbed.on_host(0, &format!("ip route add unreachable {second}"));
+    let probe = format!("{kubectl} get --raw /api/v1/nodes/node-1/proxy/livez");
+    await_output(&testbed, &probe, "ok");
 }
 
 #[test]
