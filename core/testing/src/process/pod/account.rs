@@ -63,6 +63,8 @@ impl Pod {
         let cluster = json!({
             "server": format!("http://{}", KUBECONFIG_HOSTS[0]),
             "certificate-authority-data": BASE64_STANDARD.encode(authority_pem),
+            // The client for Node.js refuses plain HTTP without this.
+            "insecure-skip-tls-verify": true,
         });
         let context = json!({ "cluster": "test", "user": "test", "namespace": self.namespace });
         let config = json!({
