@@ -24,6 +24,7 @@
 //! | what | bound | then |
 //! |---|---|---|
 //! | a call | 2 minutes, plus a stop's grace period | `Unavailable` |
+//! | unfinished sandbox creations that began in the last second | 4 for each core | the next waits, for at most 30 s, unless it asks for the host's network |
 //! | a pull | 1 hour | `Unavailable` |
 //! | the daemon's status | 6 s | the runtime is not ready |
 //! | a response | 64 MiB | the call fails |
@@ -43,6 +44,7 @@ mod images;
 mod mounts;
 mod node;
 mod options;
+mod pacing;
 mod paths;
 mod refresh;
 mod runtime;

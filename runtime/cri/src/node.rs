@@ -10,6 +10,7 @@ use crate::{
     client::{Client, cause},
     daemon::{Daemon, Handler, security_modules},
     images::Images,
+    pacing::Pacer,
     sync::blocking,
 };
 use luthier_env::{Cancel, Env, MonotonicTime};
@@ -38,6 +39,7 @@ pub(crate) struct Node {
     pub(crate) cgroups: std::result::Result<PodCgroups, String>,
     pub(crate) images: Images,
     pub(crate) cache: Cache,
+    pub(crate) pacer: Pacer,
     /// Orders the changes to a pod.
     pub(crate) operations: KeyedLocks,
     /// Orders the reads of a pod, so that an older result never replaces a newer one.
@@ -73,6 +75,7 @@ impl Node {
             images: Images::open(&env, &client, &daemon, &options)?,
             cgroups: cgroups.map_err(|e| format!("pod cgroups cannot be created: {e}")),
             cache: Cache::default(),
+            pacer: Pacer::new(env.os().map_or(1, |os| os.cores())),
             operations: KeyedLocks::default(),
             refreshes: KeyedLocks::default(),
             stopping: Mutex::default(),

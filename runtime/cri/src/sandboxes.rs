@@ -99,7 +99,13 @@ impl Node {
                 .send(request)
                 .await
         };
-        let result = self.confirm(uid, run.await, existing).await;
+        // The agent of a CNI plugin must not queue behind the sandboxes that wait for it.
+        let called = if config.host_network {
+            run.await
+        } else {
+            self.pacer.run(&self.env, run).await
+        };
+        let result = self.confirm(uid, called, existing).await;
         // Without a response the sandbox may still appear, and must then find its limits.
         if result
             .as_ref()
