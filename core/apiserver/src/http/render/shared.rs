@@ -7,7 +7,7 @@ use crate::{
     storage::Object,
 };
 use bytes::Bytes;
-use luthier_env::lock;
+use luthier_env::{MonotonicTime, lock};
 use luthier_object::status::Result;
 use std::{
     collections::BTreeMap,
@@ -16,12 +16,15 @@ use std::{
         Arc, Mutex, Weak,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 use tokio::sync::OnceCell;
 
 /// Encodings are kept for the latest changes, up to this size of the stored objects. A watcher that
 /// lags further encodes for itself.
 const MAX_SHARED_BYTES: usize = 4 << 20;
+/// Without a limit on age, the heartbeats of an idle cluster would fill that size over hours.
+const MAX_AGE: Duration = Duration::from_secs(30);
 /// Charged for each entry besides its object.
 const ENTRY_BYTES: usize = 256;
 
@@ -54,8 +57,19 @@ struct Key {
 struct Entry {
     encoded: Arc<OnceCell<Bytes>>,
     bytes: usize,
+    created: MonotonicTime,
     /// Keeps the addresses in the key from being used again.
     _owners: (Weak<Object>, Weak<Resource>),
+}
+
+impl State {
+    fn trim(&mut self, now: MonotonicTime) {
+        while let Some(oldest) = self.entries.first_entry()
+            && (self.bytes > MAX_SHARED_BYTES || now - oldest.get().created > MAX_AGE)
+        {
+            self.bytes -= oldest.remove().bytes;
+        }
+    }
 }
 
 impl Encodings {
@@ -101,19 +115,18 @@ impl Encodings {
         if let Some(entry) = state.entries.get(&key) {
             return entry.encoded.clone();
         }
+
+        let now = encoder.call.cx.env.now();
         let entry = Entry {
             encoded: Arc::default(),
             bytes: object.stored().len() + ENTRY_BYTES,
+            created: now,
             _owners: (Arc::downgrade(object), Arc::downgrade(resource)),
         };
         let cell = entry.encoded.clone();
         state.bytes += entry.bytes;
         state.entries.insert(key, entry);
-        while state.bytes > MAX_SHARED_BYTES
-            && let Some((_, oldest)) = state.entries.pop_first()
-        {
-            state.bytes -= oldest.bytes;
-        }
+        state.trim(now);
         cell
     }
 }
