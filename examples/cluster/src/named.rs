@@ -7,6 +7,7 @@
 mod contexts;
 mod flags;
 mod process;
+pub(crate) mod starting;
 pub(crate) mod upkeep;
 
 use crate::{

@@ -126,6 +126,8 @@ async fn start(
         data.reserve_for_worker()?;
     }
     displacement::watch(env, data, shutdown)?;
+    let entry = catalog::Cluster::of_data_dir(&args.data.data_dir);
+    let starting = entry.as_ref().and_then(named::starting::mark);
     let progress = Progress::new(env);
     progress.begin("starting the API server");
     let builder = server::builder(env, args, data)?;
@@ -147,7 +149,7 @@ async fn start(
         shutdown.clone(),
     );
     env.spawn("manifests", manifests).detach();
-    if let Some(entry) = catalog::Cluster::of_data_dir(&args.data.data_dir) {
+    if let Some(entry) = entry {
         env.spawn("named cluster", named::upkeep::run(env.clone(), entry))
             .detach();
     }
@@ -159,6 +161,11 @@ async fn start(
         progress.note(&note);
     }
     match node::start_local(env, &cluster, args, data, &progress, shutdown).await {
+        Ok(None) => {
+            // The node will not start, so the mark stays until this process exits.
+            std::mem::forget(starting);
+            Ok((cluster, None))
+        }
         Ok(worker) => Ok((cluster, worker)),
         Err(why) => {
             stop(cluster, None, data).await;

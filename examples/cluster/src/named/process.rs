@@ -1,6 +1,6 @@
 //! The start of a named cluster's server in the background, and the wait for its readiness.
 
-use super::{contexts, flags, upkeep};
+use super::{contexts, flags, starting, upkeep};
 use crate::{
     Context, Outcome,
     catalog::Cluster,
@@ -20,13 +20,7 @@ use std::{
     fs::File,
     io::{BufRead, BufReader},
     net::TcpListener,
-    os::{
-        linux::net::SocketAddrExt,
-        unix::{
-            net::{SocketAddr, UnixDatagram},
-            process::CommandExt,
-        },
-    },
+    os::unix::process::CommandExt,
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -34,6 +28,7 @@ use std::{
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit under `--wait 0`.
 const API_TIMEOUT: Duration = Duration::from_secs(180);
+const STARTING: &str = "it is still starting";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The parts that a start waits for, besides the API.
@@ -48,9 +43,6 @@ struct Parts {
 struct Server {
     child: Child,
     log: BufReader<File>,
-    /// The socket on which the server reports the end of its start, until it has done so. Before
-    /// that, the Node's status may be that of the last run.
-    starting: Option<UnixDatagram>,
 }
 
 /// Starts the server unless it runs, and waits for at most `wait` until it is ready. After a
@@ -73,10 +65,10 @@ pub(super) async fn start(
 
     let mut server = None;
     if !cluster.is_running() {
-        server = Some(Server::spawn(cluster, words, parts)?);
+        server = Some(Server::spawn(cluster, words)?);
     }
 
-    let mut lack = "the node is still starting".to_owned();
+    let mut lack = STARTING.to_owned();
     let ready = until_ready(env, cluster, parts, &mut server, &mut lack);
     let waited = luthier::env::select! {
         () = interrupted.cancelled() => Ok(Err("interrupted".into())),
@@ -105,29 +97,36 @@ async fn until_ready(
     lack: &mut String,
 ) -> Outcome {
     loop {
-        let has_started = match server {
+        match server {
             Some(server) => server.poll()?,
-            None if cluster.is_running() => true,
+            None if cluster.is_running() => {}
             None => {
                 return Err(
                     format!("its server has ended: see {}", cluster.log().display()).into(),
                 );
             }
-        };
-        if has_started {
-            match check_ready(env, cluster, parts).await {
-                Ok(()) => return Ok(()),
-                Err(why) => *lack = why.to_string(),
-            }
+        }
+        match check_ready(env, cluster, parts).await {
+            Ok(()) => return Ok(()),
+            Err(why) => *lack = why.to_string(),
         }
         env.sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn check_ready(env: &Env, cluster: &Cluster, parts: Parts) -> Outcome {
+    let is_node_starting = || parts.node && starting::is_marked(cluster);
+    if !cluster.is_running() || is_node_starting() {
+        return Err(STARTING.into());
+    }
+
     let data_dir = cluster.data_dir();
     let client = Kubeconfig::at(data_dir.join(kubeconfig::FILE_NAME)).client(env)?;
     ask(env, client.apiserver_version()).await?;
+    // Again, because only a server that responds is sure to have set the mark.
+    if is_node_starting() {
+        return Err(STARTING.into());
+    }
     if parts.account {
         let accounts = Api::<ServiceAccount>::namespaced(client.clone(), "default");
         ask(env, accounts.get("default")).await?;
@@ -152,7 +151,7 @@ async fn check_ready(env: &Env, cluster: &Cluster, parts: Parts) -> Outcome {
 }
 
 impl Server {
-    fn spawn(cluster: &Cluster, mut words: Vec<String>, parts: Parts) -> Outcome<Self> {
+    fn spawn(cluster: &Cluster, mut words: Vec<String>) -> Outcome<Self> {
         // Copies of the kubeconfig keep working for as long as the last port is free.
         if let Some(word) = words.iter_mut().find(|word| *word == flags::ANY_API_PORT)
             && let Some(last) = contexts::own(cluster).ok().and_then(|own| own.address())
@@ -185,38 +184,17 @@ impl Server {
         }
         detach(&mut command);
 
-        let mut starting = None;
-        if parts.node {
-            let name = format!("{}-{}", cluster.context_name(), std::process::id());
-            let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
-            socket.set_nonblocking(true)?;
-            command.env("NOTIFY_SOCKET", format!("@{name}"));
-            starting = Some(socket);
-        }
-
         let child = command.spawn().context(program.display())?;
-        Ok(Self {
-            child,
-            log,
-            starting,
-        })
+        Ok(Self { child, log })
     }
 
-    /// Returns whether the start is complete. Fails if the server has exited.
-    fn poll(&mut self) -> Outcome<bool> {
+    /// Prints the progress. Fails if the server has exited.
+    fn poll(&mut self) -> Outcome {
         self.show_log();
         if let Some(status) = self.child.try_wait()? {
             return Err(format!("its server has ended ({status})").into());
         }
-
-        let mut message = [0; 64];
-        if let Some(socket) = &self.starting
-            && socket.recv(&mut message).is_ok()
-            && message.starts_with(b"READY=1")
-        {
-            self.starting = None;
-        }
-        Ok(self.starting.is_none())
+        Ok(())
     }
 
     /// Prints the log's new lines, which have the progress, the notes and the cause of a failure.

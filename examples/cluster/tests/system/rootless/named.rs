@@ -111,6 +111,13 @@ fn check_restarts(machine: &Workstation) {
     await_greeting(machine, 8080);
     assert_eq!(machine.as_user("luthier cluster list"), listed);
 
+    // The second start finds the server running, and the Node Ready since the last run.
+    let log = machine.as_user(
+        "luthier cluster stop test; luthier cluster start test --wait 0; luthier cluster start test
+        cat .local/share/luthier-clusters/test/server.log",
+    );
+    assert!(log.contains("node luthier-test is ready"), "{log}");
+
     // The server of this cluster fails, and the command removes what it has created.
     let taken = "luthier cluster create third -- --https-listen-port 8080";
     assert_failure(machine, taken, "port 8080 is in use");
