@@ -162,6 +162,8 @@ impl Worker {
     /// Waits, without a time limit, until the Node is Ready and has the certificate with which it
     /// serves logs and exec.
     ///
+    /// The status of an earlier run never counts: [`start`](Builder::start) has replaced it.
+    ///
     /// # Errors
     /// Fails if the Node cannot be watched.
     #[compiled_once]
