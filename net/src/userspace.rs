@@ -72,6 +72,9 @@ struct Inner {
     /// Whether the endpoints are on another network than the listeners.
     has_other_network: bool,
     has_loopback_balancers: bool,
+    /// The loopback ports of load balancers that were found in use. They are not tried again,
+    /// because their program must get them back when it restarts.
+    ceded: BTreeSet<(Protocol, SocketAddr)>,
     /// The ranges of this node's pods.
     pods: Vec<IpNet>,
     state: ServiceState,
@@ -200,8 +203,8 @@ impl UserspaceProxy {
     }
 
     /// Sets whether a load balancer on a primary address also answers on the loopback addresses
-    /// that have node ports. A port that is taken there is logged and tried again, and does not
-    /// count as blocked. Default `false`.
+    /// that have node ports. A port that is taken there is left to its program for as long as a
+    /// load balancer has it, and does not count as blocked. Default `false`.
     #[doc(hidden)]
     pub fn with_loopback_balancers(mut self, enabled: bool) -> Self {
         self.inner.get_mut().has_loopback_balancers = enabled;
@@ -288,7 +291,15 @@ impl UserspaceProxy {
 
     /// Opens and closes ports to match `inner.state`, and reports those that cannot be opened.
     async fn sync_ports(&self, inner: &mut Inner, op: &'static str) -> Result<()> {
-        let wanted = Self::wanted(inner);
+        inner.ceded.retain(|(protocol, socket)| {
+            inner.state.services.iter().any(|(frontend, service)| {
+                service.kind == FrontendKind::LoadBalancer
+                    && (frontend.protocol, frontend.port) == (*protocol, socket.port())
+            })
+        });
+        let mut wanted = Self::wanted(inner);
+        wanted.retain(|socket, _| !inner.ceded.contains(socket));
+
         let internal_clients = inner.internal_clients();
         let closing = inner
             .ports
@@ -320,6 +331,15 @@ impl UserspaceProxy {
             match opened {
                 Ok(port) => {
                     inner.ports.insert((protocol, address), port);
+                }
+                Err(e)
+                    if e.kind() == std::io::ErrorKind::AddrInUse
+                        && service.kind == FrontendKind::LoadBalancer
+                        && inner.is_loopback_alias(address.ip()) =>
+                {
+                    let name = &service.name;
+                    tracing::warn!("the Service {name} leaves {address} to another program");
+                    inner.ceded.insert((protocol, address));
                 }
                 // The route that makes a further range local can come later, or be refused.
                 Err(e) if is_optional || is_unrouted(inner, address, &e) => {

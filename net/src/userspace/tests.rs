@@ -370,7 +370,12 @@ async fn load_balancer_takes_a_free_loopback_port_only_where_node_ports_answer()
         TcpStream::connect((node, 8080)).await.unwrap();
 
         drop(other_program);
-        proxy.verify().await.unwrap();
+        proxy.resync(&state).await.unwrap();
+        let restarted = TcpListener::bind((loopback, 8080)).await.unwrap();
+
+        drop(restarted);
+        proxy.resync(&ServiceState::default()).await.unwrap();
+        proxy.resync(&state).await.unwrap();
         let answers = TcpStream::connect((loopback, 8080)).await.is_ok();
         assert_eq!(answers, is_enabled && has_node_ports);
     }

@@ -37,7 +37,8 @@ pub enum Defaults {
     V0_1_1,
     /// As 0.1.1, but `luthier backup save` fails if the backup is incomplete, no volume is created
     /// where every user of the machine could reach it, and a copied or restored server leaves its CSI
-    /// volumes alone even if it cannot see its original.
+    /// volumes alone even if it cannot see its original. Without root, load balancers also answer
+    /// at 127.0.0.1.
     V0_1_2,
 }
 

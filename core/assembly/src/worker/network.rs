@@ -355,10 +355,7 @@ impl Network {
         let of_plugin = pods.as_ref().and_then(|pods| pods.dataplane.clone());
         let userspace = || {
             let is_wanted = !cx.network.no_proxy;
-            is_wanted.then(|| {
-                let proxy = UserspaceProxy::new(env, addresses.clone());
-                Arc::new(proxy.with_loopback_balancers(settings.bind_address.is_none())) as _
-            })
+            is_wanted.then(|| Arc::new(UserspaceProxy::new(env, addresses.clone())) as _)
         };
         if let Some(dataplane) = settings.dataplane.clone().or(of_plugin).or_else(userspace) {
             if dataplane.isolates_failures() && !has_relays(cx, attachment) {

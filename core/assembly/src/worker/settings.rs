@@ -132,6 +132,9 @@ pub(super) struct Settings {
     pub(super) storage_path: Option<PathBuf>,
     pub(super) wants_standard_paths: bool,
     pub(super) listeners: Vec<Box<dyn Fn(Event) + Send + Sync>>,
+    /// Whether load balancers also answer at 127.0.0.1.
+    #[cfg(feature = "rootless")]
+    pub(super) has_loopback_balancers: bool,
     /// Whether the kubelet tries its standard port before a free one.
     pub(super) prefers_standard_port: bool,
     /// Whether the runtime's settings are ignored, and not rejected, where they cannot apply.
@@ -143,6 +146,10 @@ impl Settings {
     pub(super) fn under(mut self, own: Defaults, of_network: Defaults) -> Self {
         if own < Defaults::V0_1_1 {
             self.inherits_limits.get_or_insert(true);
+        }
+        #[cfg(feature = "rootless")]
+        {
+            self.has_loopback_balancers = own >= Defaults::V0_1_2 && self.bind_address.is_none();
         }
 
         if of_network < own {
@@ -254,6 +261,25 @@ pub(super) fn invalid(message: impl fmt::Display) -> Error {
 mod tests {
     use super::*;
     use luthier_net_kube::NodePortAddresses;
+
+    #[cfg(feature = "rootless")]
+    #[test]
+    fn upgraded_or_bound_node_takes_no_loopback_port_for_a_load_balancer() {
+        for (defaults, bind_address, expected) in [
+            (Defaults::V0_1_2, None, true),
+            (Defaults::V0_1_1, None, false),
+            (Defaults::V0_1_2, Some(IpAddr::from([192, 0, 2, 1])), false),
+        ] {
+            let settings = Settings {
+                bind_address,
+                ..Settings::default()
+            };
+            assert_eq!(
+                settings.under(defaults, defaults).has_loopback_balancers,
+                expected
+            );
+        }
+    }
 
     #[test]
     fn worker_without_settings_opens_nothing_new_under_the_defaults_of_0_1_0() {

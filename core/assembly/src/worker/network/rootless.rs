@@ -97,7 +97,7 @@ fn machine_addresses(cx: &Context) -> Vec<IpAddr> {
 /// Returns the proxy that listens on the machine, and connects to endpoints inside the node.
 fn machine_proxy(cx: &Context) -> Arc<dyn ServiceDataplane> {
     let proxy = UserspaceProxy::new(&cx.env, machine_addresses(cx))
-        .with_loopback_balancers(cx.settings.bind_address.is_none());
+        .with_loopback_balancers(cx.settings.has_loopback_balancers);
     Arc::new(proxy.with_endpoint_sockets(Arc::new(into_node(cx))))
 }
 
