@@ -66,8 +66,6 @@ pub struct LoadBalancers {
     needs_pods: Cancel,
     /// The few pods that have host ports, so that a plan does not go through all.
     port_holders: Arc<MemoryCache<ObjectKey, TrimmedPod>>,
-    /// The warnings in force about labels that select no node, each with the UID of its Service.
-    unselected: Mutex<BTreeSet<(Option<String>, String)>>,
     client: Client,
     recorder: Recorder,
     settings: Settings,
@@ -93,7 +91,6 @@ impl LoadBalancers {
             relevant: Arc::default(),
             needs_pods: Cancel::new(),
             port_holders: Arc::default(),
-            unselected: Mutex::default(),
             client: parts.client.clone(),
             recorder: Recorder::new(&parts.env, parts.client.clone(), "load-balancer", ""),
             settings: Settings::default(),
@@ -124,18 +121,6 @@ impl LoadBalancers {
         let keys = lock(&self.relevant).clone();
         let services = keys.iter().filter_map(|key| self.cluster.services.get(key));
         services.collect()
-    }
-
-    fn warn_of_unselected(&self, services: &[Arc<Service>]) {
-        let mut warned = lock(&self.unselected);
-        let before = std::mem::take(&mut *warned);
-        for (service, note) in announcements::unselected(&self.cluster, services) {
-            let warning = (service.metadata.uid.clone(), note.clone());
-            if !before.contains(&warning) {
-                self.recorder.warning(&*service, "NoLoadBalancer", note);
-            }
-            warned.insert(warning);
-        }
     }
 
     /// Writes the status of `service`, unless it has `outcome` already.
@@ -221,7 +206,6 @@ impl ControlLoop for LoadBalancers {
         }
 
         let all = self.relevant_services();
-        self.warn_of_unselected(&all);
         let mut result = Ok(Next::Done);
         for (service, outcome) in plan::plan(&self.settings, &self.cluster, &all, pods.as_ref()) {
             if let Err(error) = self.publish(cx, &service, &outcome).await {

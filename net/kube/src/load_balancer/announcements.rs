@@ -1,7 +1,6 @@
 use super::{
     WRITE_TIMEOUT,
     cluster::{self, ANNOUNCER_ANNOTATION, Cluster, Host},
-    selection::Selection,
     status::{self, Origin},
 };
 use ipnet::IpNet;
@@ -162,30 +161,6 @@ pub(super) fn elect(
         }
     }
     won
-}
-
-/// Returns a warning for each Service with a pool address whose labels select none of the nodes
-/// that announce. It keeps the address, which a refusal would give to another Service.
-pub(super) fn unselected(
-    cluster: &Cluster,
-    services: &[Arc<Service>],
-) -> Vec<(Arc<Service>, String)> {
-    if !services.iter().any(|service| is_pooled(service)) {
-        return Vec::new();
-    }
-
-    let hosts = cluster.hosts();
-    let mut warnings = Vec::new();
-    for service in services.iter().filter(|service| is_pooled(service)) {
-        let selection = cluster::selection(service, &hosts);
-        let is_able = |host: &Host| host.announces && selection.admits(&host.labels);
-        if selection != Selection::All && !hosts.iter().any(is_able) {
-            let labels = selection.qualifier();
-            let note = format!("no node{labels} announces the pool's addresses: label one");
-            warnings.push((service.clone(), note));
-        }
-    }
-    warnings
 }
 
 /// Hashes with FNV-1a and the finalizer of SplitMix64. Nodes of different releases must agree on

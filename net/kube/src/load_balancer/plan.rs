@@ -257,6 +257,10 @@ impl Planner<'_> {
     fn assign(&mut self, service: &Service) -> Result<(Origin, Vec<IpAddr>), Refusal> {
         let families = families(service);
         let selection = self.selection(service);
+        if !self.pool.is_empty() {
+            self.check_announcers(&selection)?;
+        }
+
         let requested = requested(service).map(|text| {
             let address = text.parse().ok();
             let address = address.filter(|address| families.contains(&IpFamily::of(*address)));
@@ -300,6 +304,21 @@ impl Planner<'_> {
         Ok((Origin::Nodes, addresses))
     }
 
+    /// Refuses labels that leave out all nodes that announce. A cluster without such a node has a
+    /// warning of its own, and its Services keep their addresses.
+    fn check_announcers(&self, selection: &Selection) -> Result<(), Refusal> {
+        let mut able = self.hosts.iter().filter(|host| host.announces).peekable();
+        if able.peek().is_none()
+            || able.any(|host| !host.excluded && selection.admits(&host.labels))
+        {
+            return Ok(());
+        }
+
+        let labels = selection.qualifier();
+        let why = format!("no node{labels} that is not excluded announces the pool's addresses");
+        Err(("NoAddress", why))
+    }
+
     fn on_nodes(
         &self,
         service: &Service,
@@ -334,13 +353,17 @@ impl Planner<'_> {
             }
         }
 
-        let selected = self.hosts.iter().filter(|h| selection.admits(&h.labels));
+        let selected = self
+            .hosts
+            .iter()
+            .filter(|h| !h.excluded && selection.admits(&h.labels));
         if let Some(address) = requested {
             if selected.clone().any(|h| h.addresses.contains(&address)) {
                 return Ok(vec![address]);
             }
             let labels = selection.qualifier();
-            let why = format!("belongs to no node{labels}, and there is no pool");
+            let why =
+                format!("belongs to no node{labels} that is not excluded, and there is no pool");
             return Err(unavailable(address, &why));
         }
 
@@ -349,9 +372,7 @@ impl Planner<'_> {
         let mut addresses = BTreeSet::from_iter(hosts.filter_map(|host| host.address(family)));
         if addresses.is_empty() {
             // The ingress is the record of the granted ports, and must outlast an outage.
-            let known = selected
-                .filter(|host| !host.excluded)
-                .filter_map(|host| host.address(family));
+            let known = selected.filter_map(|host| host.address(family));
             let listed = status::addresses(service);
             addresses.extend(known.filter(|address| listed.contains(address)));
         }

@@ -101,22 +101,23 @@ async fn load_balancer_is_withdrawn_once_all_nodes_are_excluded() {
         harness.nodes.put(key_of(&node), node);
     }
     assert_eq!(harness.outcome("web"), "NoAddress");
+
+    harness.service("web", json!({ "loadBalancerIP": "192.0.2.1" }));
+    assert_eq!(harness.outcome("web"), "AddressUnavailable");
 }
 
 #[tokio::test]
-async fn pool_address_is_announced_by_a_selected_node_or_kept_with_a_warning() {
+async fn pool_address_is_announced_by_a_selected_node_or_refused() {
     let harness = Harness::with_node_pools("192.0.2.240");
-    for (pool, shares, warnings) in [
-        ("one", [1, 0, 0], 0),
-        ("two", [0, 1, 0], 0),
-        ("none", [0; 3], 1),
+    for (pool, outcome, shares) in [
+        ("one", "192.0.2.240", [1, 0, 0]),
+        ("two", "192.0.2.240", [0, 1, 0]),
+        ("none", "NoAddress", [0; 3]),
     ] {
         harness.service_in("web", pool);
-        assert_eq!(harness.outcome("web"), "192.0.2.240");
+        assert_eq!(harness.outcome("web"), outcome);
 
         let share = |node| harness.announced_by(node, "192.0.2.0/24").len();
         assert_eq!(["n1", "n2", "n3"].map(share), shares);
-        let found = announcements::unselected(&harness.cluster(), &harness.services.list());
-        assert_eq!(found.len(), warnings);
     }
 }
