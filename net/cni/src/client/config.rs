@@ -65,7 +65,7 @@ impl ConfigList {
         Self::read_file(directory, path).map_err(|why| error(path, why))
     }
 
-    fn read_file(directory: &Path, path: &Path) -> std::result::Result<Self, String> {
+    pub(super) fn read_file(directory: &Path, path: &Path) -> std::result::Result<Self, String> {
         let json = read_json(path)?;
         let file = ListFile::deserialize(&json).map_err(|e| e.to_string())?;
         check_name("network name", &file.name)?;

@@ -34,6 +34,7 @@ pub(super) async fn open(
 
     let cni = Cni::open(&cx.env, options.clone()).await?;
     let followed = Followed::new(cni, options, network.clone());
+    followed.follow().await?;
     Ok((Arc::new(Wrapped(followed.clone())), Arc::new(followed)))
 }
 

@@ -20,23 +20,26 @@ pub(super) struct Followed {
 
 impl Followed {
     pub(super) fn new(cni: Cni, options: CniOptions, network: NodeNetwork) -> Self {
-        let last = Arc::new(Mutex::new(ConfigSummary::read(&options).ok()));
         Self {
             cni,
             options,
             network,
-            last,
+            last: Arc::default(),
         }
     }
 
-    async fn follow(&self) -> Result<()> {
+    pub(super) async fn follow(&self) -> Result<()> {
         // The plugins' own operation fails with this error.
         let Ok(config) = ConfigSummary::read(&self.options) else {
             return Ok(());
         };
 
         let subnets = known_plugins::subnets(&config, self.network.overlay().is_some());
-        *lock(&self.last) = Some(config);
+        let before = lock(&self.last).replace(config.clone());
+        if before.as_ref() != Some(&config) && subnets.as_ref().is_some_and(Vec::is_empty) {
+            let name = &config.name;
+            info!("the CNI network {name} has its own addresses, so masquerading is left to it");
+        }
         self.network.pods().set_plugin_subnets(subnets).await
     }
 }
