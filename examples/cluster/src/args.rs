@@ -74,8 +74,8 @@ impl Grace {
 pub(crate) struct Server {
     #[command(flatten)]
     pub(crate) data: OwnDataDir,
-    /// IP address to listen on. The kubelet also listens at a given --node-ip [default: 0.0.0.0, or
-    /// :: if --node-ip, --node-external-ip or --service-cidr has IPv6]
+    /// IP address to listen on. The kubelet also listens at the first --node-ip [default: 0.0.0.0,
+    /// or :: if --node-ip, --node-external-ip or --service-cidr has IPv6]
     #[arg(long, value_name = "IP")]
     pub(crate) bind_address: Option<IpAddr>,
     /// IP address at which pods and agents reach the API server [default: --node-external-ip, else
@@ -250,6 +250,9 @@ pub(crate) struct Node {
     /// addresses
     #[arg(long, requires = "node_ip")]
     pub(crate) bind_node_ip: bool,
+    /// The counterpart of `--kubelet-arg address=IP`, and of an agent's `bind-address` in k3s
+    #[arg(long, value_name = "IP", hide = true)]
+    pub(crate) kubelet_address: Option<IpAddr>,
     /// IP addresses at which other networks reach the node, comma-separated, one per IP family
     #[arg(long, value_name = "IP", value_delimiter = ',')]
     pub(crate) node_external_ip: Vec<IpAddr>,

@@ -31,6 +31,10 @@ pub(crate) fn addresses(args: &Node) -> Outcome<(Option<IpAddr>, Option<IpAddr>)
 
 /// Returns the only addresses at which a server's kubelet listens, or none for all.
 pub(crate) fn kubelet_addresses(server: &Server) -> Vec<IpAddr> {
+    if let Some(own) = server.node.kubelet_address {
+        return Vec::from_iter((!own.is_unspecified()).then_some(own));
+    }
+
     let node_ip = server.node.node_ip.first().copied();
     let node_ip = node_ip.filter(|ip| !ip.is_unspecified());
     match server.bind_address.filter(|ip| !ip.is_unspecified()) {
@@ -77,13 +81,26 @@ pub(crate) async fn start_local(
     let name = name.unwrap_or_else(|| machine::name_in(data.path()));
     progress.begin(format!("starting node {name}"));
     let builder = configure(cluster.local_worker(&name), args, data, progress)?;
-    let bound = kubelet_addresses(server).into_iter();
-    let builder = bound.fold(builder, Builder::with_kubelet_address);
+    let bound = kubelet_addresses(server);
+    let builder = bound
+        .iter()
+        .copied()
+        .fold(builder, Builder::with_kubelet_address);
     let worker = luthier::env::select! {
         () = shutdown.cancelled() => return Ok(None),
         worker = builder.start() => worker?,
     };
     args.flags.save(data.path());
+    let own = worker.address();
+    if let [only] = bound[..]
+        && only != own
+        && args.kubelet_address.is_none()
+    {
+        progress.note(&format!(
+            "the kubelet listens only at the --bind-address {only}; for scrapers of its metrics, \
+             add --node-ip {own}"
+        ));
+    }
     luthier::env::select! {
         () = shutdown.cancelled() => {}
         ready = env.timeout(Duration::from_secs(60), worker.ready()) => match ready {
@@ -161,6 +178,8 @@ pub(crate) fn with_values(builder: Builder, args: &Node) -> Outcome<Builder> {
     }
     b = with(b, args.inherit_limits, Builder::with_inherit_limits);
     b = with(b, args.kubelet_port, Builder::with_kubelet_port);
+    let kubelet_address = args.kubelet_address.filter(|ip| !ip.is_unspecified());
+    b = with(b, kubelet_address, Builder::with_kubelet_address);
     b = with(b, network, Builder::with_network_kind);
     let (primary, secondary) = addresses(args)?;
     b = with(b, primary, Builder::with_address);

@@ -124,12 +124,11 @@ pub(super) fn ports(start: &Start<'_>) -> Findings {
         }
     }
     if start.needs_node().is_ok() {
-        let bound = crate::node::kubelet_addresses(server).first().copied();
-        let ip = bound.unwrap_or(IpAddr::from(Ipv4Addr::UNSPECIFIED));
-        let ip_flag = if server.bind_address == Some(ip) {
-            "--bind-address"
-        } else {
-            "--node-ip"
+        let (ip, ip_flag) = match crate::node::kubelet_addresses(server)[..] {
+            [only] if server.bind_address == Some(only) => (only, "--bind-address"),
+            [only] if start.node.kubelet_address.is_some() => (only, "--kubelet-arg address"),
+            [only] => (only, "--node-ip"),
+            _ => (IpAddr::from(Ipv4Addr::UNSPECIFIED), "--node-ip"),
         };
         let kubelet = start
             .node

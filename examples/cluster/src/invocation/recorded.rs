@@ -117,7 +117,8 @@ fn ignore_peers_in_memory(server: &mut Server) -> Option<String> {
 fn second_kubelet_address(server: &Server) -> Option<String> {
     match node::kubelet_addresses(server)[..] {
         [bound, node_ip] if !server.disable_agent => Some(format!(
-            "the kubelet listens at the --node-ip {node_ip}, besides the --bind-address {bound}"
+            "the kubelet listens at the node's address {node_ip} too; --kubelet-arg \
+             address={bound} closes that"
         )),
         _ => None,
     }

@@ -61,7 +61,6 @@ impl<'a> Settings<'a> {
         // Luthier's own flags come first, because some translations depend on them.
         let mut all = settings.collect(config);
         all.sort_by_key(|one| match one.name.as_str() {
-            "bind-address" if command.get_name() == "agent" => 3,
             "container-runtime-endpoint" => 3,
             interface::FLAG => 2,
             name => u8::from(is_of_k3s(name)),

@@ -316,11 +316,11 @@ fn agent_skips_the_settings_of_a_server_but_not_a_listen_address() {
     let parsed = invocation("agent", &["tls-san: a\netcd-s3: true"]).unwrap();
     assert_eq!(parsed.notes.len(), 2, "{:?}", parsed.notes);
 
-    let error = parse("agent", &["bind-address: 127.0.0.1"]).unwrap_err();
-    assert!(error.contains("listen address"), "{error}");
-
-    let parsed = parse("agent", &["bind-address: 127.0.0.1\nflannel-iface: lo"]).unwrap();
-    assert!(matches!(parsed, Command::Agent(agent) if agent.node.bind_node_ip));
+    let Ok(Command::Agent(agent)) = parse("agent", &["bind-address: 127.0.0.1"]) else {
+        panic!("the address should be accepted");
+    };
+    assert_eq!(agent.node.kubelet_address, Some([127, 0, 0, 1].into()));
+    assert!(!agent.node.bind_node_ip);
 }
 
 #[test]
@@ -376,7 +376,7 @@ fn setting_that_restricts_less_than_in_k3s_is_noted() {
     for (text, expected) in [
         (
             "bind-address: 127.0.0.1\nnode-ip: 192.0.2.1",
-            "listens at the --node-ip 192.0.2.1",
+            "listens at the node's address 192.0.2.1",
         ),
         ("anonymous-auth:", "has no value"),
         ("disable: servicelb", "replaces the file's list"),
@@ -392,10 +392,14 @@ fn setting_that_restricts_less_than_in_k3s_is_noted() {
 fn kubelet_of_a_server_listens_only_at_the_addresses_that_were_given() {
     for (text, expected) in [
         ("node-ip: 192.0.2.1", "[]"),
+        (
+            "bind-address: 127.0.0.1\nkubelet-arg: address=0.0.0.0",
+            "[]",
+        ),
         ("bind-address: 0.0.0.0\nnode-ip: 192.0.2.1", "[]"),
         ("bind-address: 127.0.0.1", "[127.0.0.1]"),
         (
-            "kubelet-arg: address=127.0.0.1\nbind-address: 127.0.0.1",
+            "kubelet-arg: [address=127.0.0.1, node-ip=192.0.2.1]\nbind-address: 127.0.0.1",
             "[127.0.0.1]",
         ),
         ("bind-address: 192.0.2.1\nnode-ip: 192.0.2.1", "[192.0.2.1]"),

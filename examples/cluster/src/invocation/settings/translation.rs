@@ -28,7 +28,7 @@ impl Settings<'_> {
             None if setting.name == KUBELET_ARG => self.unwrap_argument(KUBELET, setting),
             // On an agent, k3s passes it to the kubelet.
             None if is_agent && setting.name == "bind-address" => {
-                self.translate_for(KUBELET, &setting.translated("address", &setting.value));
+                self.honour(setting, "kubelet-address", &setting.value);
             }
             None if setting.name == "container-runtime-endpoint"
                 && self.is_on("docker")
@@ -91,7 +91,11 @@ impl Settings<'_> {
                 }
                 Err(why) => self.refuse(setting, format!("is invalid: {why}")),
             },
-            "address" => self.bind_kubelet(setting, value),
+            // k3s passes its bind-address as a flag, which overrides a KubeletConfiguration.
+            "address" if setting.is_fallback && !self.values("bind-address").is_empty() => {
+                self.skip(setting, "bind-address takes precedence");
+            }
+            "address" => self.honour(setting, "kubelet-address", value),
             "advertise-port" | "apiserver-port" | "supervisor-port" => {
                 let own = self.values("https-listen-port");
                 if value != "0" && value != own.first().map_or("6443", String::as_str) {
@@ -138,28 +142,6 @@ impl Settings<'_> {
             }
             "kube-controller-arg" => self.unwrap_argument("kube-controller-manager", setting),
             name => self.unwrap_argument(name.trim_end_matches("-arg"), setting),
-        }
-    }
-
-    /// Translates the kubelet's `address`.
-    fn bind_kubelet(&mut self, setting: &Setting, address: &str) {
-        let is_all = |text: &str| matches!(text, "0.0.0.0" | "::");
-        let node_ip = self.values("node-ip").join(",");
-        let bound = self.values("bind-address").pop().filter(|ip| !is_all(ip));
-
-        if is_all(address) {
-            if bound.is_some() {
-                self.skip(
-                    setting,
-                    "the kubelet listens only at bind-address and node-ip",
-                );
-            }
-        } else if node_ip.split(',').next() == Some(address) {
-            self.honour(setting, "bind-node-ip", "true");
-        } else if bound.as_deref() != Some(address) || !node_ip.is_empty() {
-            let reason = "Luthier has no listen address for a node but its first --node-ip; see \
-                          --bind-node-ip";
-            self.lack(setting, reason);
         }
     }
 
