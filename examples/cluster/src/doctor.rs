@@ -64,7 +64,11 @@ type Findings = Result<Vec<Problem>, Skipped>;
 
 pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
     let of_service = flags_of_service(invocation)?;
-    let start = Start::new(of_service.as_ref().unwrap_or(args)).await;
+    let checked = of_service.as_ref().unwrap_or(invocation);
+    let start = match &checked.cli.command {
+        Command::Doctor(flags) => Start::new(flags).await,
+        _ => unreachable!("the command is `doctor`"),
+    };
     if args.verbose {
         print(&format!("{}\n", start.describe()))?;
     }
@@ -74,6 +78,7 @@ pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
     let (mesh, peers) = mesh::check(&start).await;
     checks.push(("mesh", mesh));
     symptoms::remove(&mut checks);
+    add_faults(&mut checks, &checked.start_faults);
     for (name, findings) in checks {
         count += findings.as_ref().map_or(0, Vec::len);
         print(&render(name, &findings, args.verbose))?;
@@ -119,6 +124,21 @@ async fn check(start: &Start<'_>) -> Vec<(&'static str, Findings)> {
     ]
 }
 
+/// Adds the faults of the configuration file to the check `files`, unless it has found them too.
+fn add_faults(checks: &mut [(&'static str, Findings)], faults: &[String]) {
+    let Some((_, findings)) = checks.iter_mut().find(|(name, _)| *name == "files") else {
+        return;
+    };
+    for fault in faults {
+        let problem = Problem::new(fault, "correct or remove that setting");
+        match findings {
+            Ok(known) if known.iter().any(|one| fault.contains(&one.cause)) => {}
+            Ok(known) => known.push(problem),
+            Err(_) => *findings = Ok(vec![problem]),
+        }
+    }
+}
+
 fn paragraph(label: &str, text: &str) -> String {
     // A message may come from the API.
     let text = text.replace(char::is_control, " ");
@@ -142,7 +162,7 @@ fn render(name: &str, findings: &Findings, is_verbose: bool) -> String {
 }
 
 /// Returns the flags of the installed service, unless something else describes a start.
-fn flags_of_service(invocation: &Invocation) -> Outcome<Option<Doctor>> {
+fn flags_of_service(invocation: &Invocation) -> Outcome<Option<Invocation>> {
     let mut flags = invocation.command.get_arguments();
     let describes_start = flags.any(|arg| {
         let is_own = arg.get_id() == "verbose" || arg.is_global_set();
@@ -165,9 +185,8 @@ fn flags_of_service(invocation: &Invocation) -> Outcome<Option<Doctor>> {
     let mut words = Vec::from(["luthier", "doctor"].map(OsString::from));
     words.extend((role == "agent").then(|| OsString::from("--agent")));
     words.extend(flags.iter().map(OsString::from));
-    match Invocation::parse(words).map(|parsed| parsed.cli.command) {
-        Ok(Command::Doctor(args)) => Ok(Some(*args)),
-        Ok(_) => Ok(None),
+    match Invocation::parse(words) {
+        Ok(parsed) => Ok(Some(parsed)),
         Err(error) => {
             let cause = crate::usage_error::cause(&error);
             let path = unit.path.display();

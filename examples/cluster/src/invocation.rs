@@ -6,12 +6,12 @@ mod recorded;
 mod settings;
 
 use crate::{
-    cli::Cli,
+    cli::{self, Cli},
     config::{self, Config},
     discovery, help,
 };
 use clap::{ArgMatches, Command, CommandFactory, Error, FromArgMatches, error::ErrorKind};
-use faults::Search;
+use faults::{Accepted, Search};
 use line::Line;
 use settings::Settings;
 use std::ffi::OsString;
@@ -29,11 +29,23 @@ pub(crate) struct Invocation {
     pub(crate) implied: Vec<OsString>,
     /// The differences between the command line and what a start does.
     pub(crate) notes: Vec<String>,
+    /// The faults of `config` that would stop a start, each with its file and line.
+    pub(crate) start_faults: Vec<String>,
 }
 
 impl Invocation {
     /// Parses the program's name and arguments. `--help` and `--version` are errors too.
-    pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Self, Error> {
+    pub(crate) fn parse(words: Vec<OsString>) -> Result<Self, Error> {
+        let parsed = Self::parse_with_faults(words)?;
+        // `doctor` lists them beside the problems of the machine.
+        if parsed.start_faults.is_empty() || matches!(parsed.cli.command, cli::Command::Doctor(_)) {
+            return Ok(parsed);
+        }
+        Err(faults::report(&parsed.start_faults))
+    }
+
+    /// As [`parse`](Self::parse), but `start_faults` are no error.
+    pub(crate) fn parse_with_faults(mut words: Vec<OsString>) -> Result<Self, Error> {
         // The file may supply a required flag, so the first pass accepts an incomplete line.
         let mut root = Cli::command().ignore_errors(true);
         let matches = root.try_get_matches_from_mut(&words);
@@ -49,7 +61,7 @@ impl Invocation {
         let is_flag_of_up = |error: &Error| error.kind() == ErrorKind::UnknownArgument;
         if matches.subcommand().is_none() && all.as_ref().err().is_none_or(is_flag_of_up) {
             words.insert(words.len().min(1), "up".into());
-            return Self::parse(words);
+            return Self::parse_with_faults(words);
         }
 
         Ok(Self {
@@ -59,6 +71,7 @@ impl Invocation {
             config: Config::default(),
             implied: Vec::new(),
             notes: Vec::new(),
+            start_faults: Vec::new(),
         })
     }
 
@@ -72,7 +85,11 @@ impl Invocation {
         let (_, given) = innermost(&root, &matches);
         let config = Config::of(&command, given);
         let settings = Settings::resolve(&command, given, &config);
-        let (cli, mut notes) = search.finish(line, &settings)?;
+        let Accepted {
+            cli,
+            mut notes,
+            start_faults,
+        } = search.finish(line, &settings)?;
 
         notes.extend(config.note.clone());
         notes.extend(settings.notes());
@@ -84,6 +101,7 @@ impl Invocation {
             config,
             implied,
             notes,
+            start_faults,
         })
     }
 }
@@ -121,7 +139,6 @@ fn with_help(error: Error, words: &[OsString]) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli;
     use std::path::Path;
 
     fn parse(line: &str) -> Result<cli::Command, String> {

@@ -14,6 +14,10 @@ use clap::{
     Command, Error, FromArgMatches,
     error::{ContextKind, ContextValue, ErrorKind},
 };
+use nix::{
+    errno::Errno,
+    unistd::{AccessFlags, access},
+};
 use std::{collections::BTreeSet, fs, os::unix::fs::FileTypeExt};
 
 pub(super) struct Search<'a> {
@@ -27,6 +31,14 @@ pub(super) struct Search<'a> {
     removed: BTreeSet<String>,
     /// clap's error for the command line alone, which has its usage.
     usage: Option<Error>,
+}
+
+/// A command whose flags agree with each other.
+pub(super) struct Accepted {
+    pub(super) cli: Cli,
+    pub(super) notes: Vec<String>,
+    /// The faults that only the builders find.
+    pub(super) start_faults: Vec<String>,
 }
 
 enum Rejection {
@@ -71,42 +83,46 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns the command of `line` and `settings` with its notes, or else all their faults.
-    pub(super) fn finish(
-        mut self,
-        mut line: Line,
-        settings: &Settings,
-    ) -> Result<(Cli, Vec<String>), Error> {
+    /// Returns the command of `line` and `settings`, or else all their faults.
+    pub(super) fn finish(mut self, mut line: Line, settings: &Settings) -> Result<Accepted, Error> {
         let typed = line.entries.len();
         line.entries.extend(settings.entries());
-        self.rehearses = line.entries.len() > typed || !settings.faults.is_empty();
         self.faults.extend(settings.faults.iter().cloned());
         self.removed.extend(settings.refused.iter().cloned());
 
         let mut notes = Vec::new();
-        let mut rejection = match self.attempt(&line, &mut notes) {
-            Ok(cli) if self.faults.is_empty() && self.usage.is_none() => return Ok((cli, notes)),
-            attempt => attempt.err(),
-        };
-        // The notes explain a fault whose cause is a flag of the last start.
-        if rejection.is_none() {
-            notes.clear();
-        }
-        while let Some(current) = rejection.take() {
-            let before = line.entries.len();
-            self.record(current, &mut line);
-            if line.entries.len() < before {
-                rejection = self.attempt(&line, &mut Vec::new()).err();
-            }
+        let parsed = self.attempt(&line, &mut notes);
+        let is_whole = self.faults.is_empty() && self.usage.is_none();
+        self.rehearses = line.entries.len() > typed || !settings.faults.is_empty();
+        if self.rehearses || parsed.is_err() {
+            self.record_all(line);
         }
 
-        if let Some(usage) = self.usage
-            && (self.faults.len() <= 1 || !usage.use_stderr())
-        {
-            return Err(usage);
+        let mut faults = Vec::from_iter(self.faults.iter().map(Remark::to_string));
+        match (parsed, self.usage) {
+            (Ok(cli), _) if is_whole => {
+                return Ok(Accepted {
+                    cli,
+                    notes,
+                    start_faults: faults,
+                });
+            }
+            (_, Some(usage)) if faults.len() <= 1 || !usage.use_stderr() => return Err(usage),
+            // The notes explain a fault whose cause is a flag of the last start.
+            (Err(_), _) => faults.extend(notes),
+            (Ok(_), _) => {}
         }
-        let lines = Vec::from_iter(self.faults.iter().map(Remark::to_string).chain(notes));
-        Err(Error::raw(ErrorKind::InvalidValue, lines.join("\n") + "\n"))
+        Err(report(&faults))
+    }
+
+    fn record_all(&mut self, mut line: Line) {
+        while let Err(rejection) = self.attempt(&line, &mut Vec::new()) {
+            let before = line.entries.len();
+            self.record(rejection, &mut line);
+            if line.entries.len() == before {
+                return;
+            }
+        }
     }
 
     fn reading_error(&mut self, line: &Line) -> Option<Error> {
@@ -125,7 +141,7 @@ impl<'a> Search<'a> {
         let mut faults = Vec::from_iter(completed.err());
         faults.extend(cli.command.conflicts());
         if self.rehearses {
-            faults.extend(cli.command.rehearse(!self.names_a_pipe(line)));
+            faults.extend(cli.command.rehearse(self.can_read_files(line)));
         }
         if faults.is_empty() {
             return Ok(cli);
@@ -135,15 +151,18 @@ impl<'a> Search<'a> {
         ))
     }
 
-    /// Returns whether a file that the start needs can be read only once.
-    fn names_a_pipe(&self, line: &Line) -> bool {
-        let files = line.settings().filter(|setting| {
+    /// Returns whether the files that `line` names read now as they will for the start. A pipe can
+    /// be read only once, and `doctor` may lack the rights of the server's user.
+    fn can_read_files(&self, line: &Line) -> bool {
+        let is_doctor = self.command.get_name() == "doctor";
+        let mut files = line.settings().filter(|setting| {
             let arg = find(self.command, &setting.name);
             arg.is_some_and(|arg| has_value_name(arg, &["FILE"]))
         });
-        files
-            .filter_map(|file| fs::metadata(&file.value).ok())
-            .any(|file| file.file_type().is_fifo())
+        !files.any(|Setting { value: path, .. }| {
+            let is_pipe = fs::metadata(path).is_ok_and(|file| file.file_type().is_fifo());
+            is_pipe || (is_doctor && access(path.as_str(), AccessFlags::R_OK) == Err(Errno::EACCES))
+        })
     }
 
     /// Lists the faults of `rejection`, and takes the flags that they are about out of `line`.
@@ -250,6 +269,10 @@ impl<'a> Search<'a> {
         }
         None
     }
+}
+
+pub(super) fn report(faults: &[String]) -> Error {
+    Error::raw(ErrorKind::InvalidValue, faults.join("\n") + "\n")
 }
 
 fn without_place(message: &str) -> Remark {

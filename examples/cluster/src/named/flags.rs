@@ -45,7 +45,7 @@ pub(super) fn of_new_cluster(cluster: &Cluster, args: &Create) -> Outcome<Vec<St
 
     let chosen = with_implied(cluster, &flags)?;
     let is_set = |name: &str| has(&chosen, name);
-    let mut defaults = defaults(cluster, &parse(cluster, &flags)?);
+    let mut defaults = defaults(cluster, &server_of(invocation(cluster, &flags)?));
     // Without root, each node has a network namespace of its own.
     if luthier::rootless::is_machine_root() {
         let missing = RANGE_FLAGS.into_iter().filter(|name| !is_set(name));
@@ -73,8 +73,16 @@ pub(super) fn parse_recorded(cluster: &Cluster, flags: &[String]) -> Outcome<Ser
 
 /// Returns the settings that the cluster's server takes from `flags` and its configuration file.
 fn parse(cluster: &Cluster, flags: &[String]) -> Outcome<Server> {
-    match invocation(cluster, flags)?.cli.command {
-        Command::Server(server) => Ok(server),
+    let parsed = invocation(cluster, flags)?;
+    if parsed.start_faults.is_empty() {
+        return Ok(server_of(parsed));
+    }
+    Err(parsed.start_faults.join("\n").into())
+}
+
+fn server_of(parsed: Invocation) -> Server {
+    match parsed.cli.command {
+        Command::Server(server) => server,
         _ => unreachable!("the command is `server`"),
     }
 }
@@ -91,7 +99,7 @@ fn invocation(cluster: &Cluster, flags: &[String]) -> Outcome<Invocation> {
     let mut words = Vec::from(["luthier", "server", "--data-dir"].map(OsString::from));
     words.push(cluster.data_dir().into());
     words.extend(flags.iter().map(OsString::from));
-    Ok(Invocation::parse(words).map_err(|e| cause(&e))?)
+    Ok(Invocation::parse_with_faults(words).map_err(|e| cause(&e))?)
 }
 
 fn defaults(cluster: &Cluster, given: &Server) -> Vec<String> {

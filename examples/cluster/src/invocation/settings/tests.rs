@@ -462,3 +462,13 @@ fn each_item_that_a_replaced_list_loses_is_noted() {
         assert_lines(&notes.join("\n"), &[&format!("loses {lost}: ")]);
     }
 }
+
+#[test]
+fn doctor_runs_despite_the_faults_of_a_start_and_has_them_all() {
+    let parsed = invocation("doctor", &["mtu: 5\nnode-external-ip: 127.0.0.1"]).unwrap();
+
+    assert_lines(
+        &parsed.start_faults.join("\n"),
+        &["line 1: `mtu`", "line 2: `node-external-ip`"],
+    );
+}
