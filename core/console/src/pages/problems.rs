@@ -5,7 +5,7 @@ use crate::{
     api::{Fields, JSON},
     context::Context,
     discovery::object_page,
-    error::Result,
+    error::{Error, Result},
     state, view,
 };
 use k8s_openapi::api::{
@@ -44,13 +44,9 @@ impl Problems {
     where
         K: Resource<DynamicType = ()>,
     {
-        if let Some(found) = unserved.filter(|found| found.severity > Severity::Note) {
-            self.add(
-                kind,
-                object,
-                view::badge("warn", &found.reason),
-                &found.message,
-            );
+        if let Some(found) = unserved {
+            let badge = view::badge(tone(Some(found.severity)), &found.reason);
+            self.add(kind, object, badge, &found.message);
         }
     }
 
@@ -76,18 +72,23 @@ impl Problems {
     }
 }
 
-/// Renders the overview's section, unless there is no problem that the user may read.
+/// Renders the overview's sections on the problems and the notes that the user may read.
 pub(super) async fn section(
     cx: &Context,
     of_nodes: Option<&Problems>,
     has_announcer: bool,
 ) -> Markup {
-    let (services, ingresses) = futures::join!(load_balancers(cx, has_announcer), ingresses(cx));
+    let mut notes = Problems::default();
+    let (services, ingresses) =
+        futures::join!(load_balancers(cx, has_announcer), ingresses(cx, &mut notes));
     let read = [services, ingresses];
     let groups = Vec::from_iter(of_nodes.into_iter().chain(read.iter().flatten()));
     let mut errors = read.iter().filter_map(|group| group.as_ref().err());
     let error = errors.find(|error| !matches!(error.code, 403 | 404));
+    html! { (listing("Problems", &groups, error)) (listing("Unconfirmed", &[&notes], None)) }
+}
 
+fn listing(title: &str, groups: &[&Problems], error: Option<&Error>) -> Markup {
     let total: usize = groups.iter().map(|group| group.total).sum();
     if total == 0 && error.is_none() {
         return html! {};
@@ -95,11 +96,11 @@ pub(super) async fn section(
     let rows = Vec::from_iter(groups.iter().flat_map(|group| &group.rows));
     let body = html! { @for row in &rows { (row) } };
     let content = html! {
-        @if total > 0 { (view::table(&["Object", "Problem", "Message"], body)) }
+        @if total > 0 { (view::table(&["Object", "Reason", "Message"], body)) }
         @if total > rows.len() { p.muted { (total - rows.len()) " more are not shown." } }
         @if let Some(error) = error { (view::failure(error)) }
     };
-    view::section("Problems", Ok(content))
+    view::section(title, Ok(content))
 }
 
 /// Renders the notices for the top of an object's page.
@@ -211,14 +212,18 @@ async fn load_balancers(cx: &Context, has_announcer: bool) -> Result<Problems> {
     Ok(problems)
 }
 
-async fn ingresses(cx: &Context) -> Result<Problems> {
+async fn ingresses(cx: &Context, notes: &mut Problems) -> Result<Problems> {
     let classes = classes(cx).await?;
     let classes = Vec::from_iter(&classes);
 
     let mut problems = Problems::default();
     let visit = |ingress: Ingress| {
         let unserved = when_due(cx, Unserved::of_ingress(&ingress, &classes));
-        problems.add_unserved(INGRESSES, &ingress, unserved);
+        let list = match unserved.as_ref().map(|found| found.severity) {
+            Some(Severity::Note) => &mut *notes,
+            _ => &mut problems,
+        };
+        list.add_unserved(INGRESSES, &ingress, unserved);
     };
     let path = "/apis/networking.k8s.io/v1/ingresses";
     cx.api.for_each(path, visit).await?;

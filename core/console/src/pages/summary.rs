@@ -145,8 +145,9 @@ fn condition_tone(kind: &str, name: &str, status: &str) -> &'static str {
         "Stalled",
         "DisruptionTarget",
     ];
-    if kind == "nodes" && status != "Unknown" {
-        return problems::tone(condition_severity(name, status));
+    let of_node = condition_severity(name, status);
+    if kind == "nodes" && (of_node.is_some() || status != "Unknown") {
+        return problems::tone(of_node);
     }
 
     let is_negative = NEGATIVE.iter().any(|part| name.contains(part));

@@ -95,5 +95,6 @@ async fn ingress_of_a_class_without_an_address_has_a_note_and_is_no_problem() {
     let page = f.get("/r/ingresses.networking.k8s.io/default/web").await;
 
     expect(page, 200, "notice idle\"><b>NoAddress");
+    expect(f.get("").await, 200, "badge idle\">NoAddress");
     assert!(!f.get("").await.1.contains("Problems"));
 }

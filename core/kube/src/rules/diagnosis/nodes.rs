@@ -70,7 +70,7 @@ pub fn condition_severity(kind: &str, status: &str) -> Option<Severity> {
     let is_positive = kind.ends_with("Ready") || kind.ends_with("Healthy");
     match (kind, status == "True") {
         ("Ready", false) => Some(Severity::Failure),
-        (_, true) if NOTES.contains(&kind) => Some(Severity::Note),
+        _ if NOTES.contains(&kind) && status != "False" => Some(Severity::Note),
         (_, true) if !is_positive => Some(Severity::Warning),
         _ => None,
     }

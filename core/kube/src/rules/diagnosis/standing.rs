@@ -102,7 +102,11 @@ impl Judged for Pod {
         if let Some(reason) = &status.reason {
             return Standing::failing(reason, status.message.as_deref());
         }
-        let containers = [&status.init_container_statuses, &status.container_statuses];
+        let mut containers = [&status.init_container_statuses, &status.container_statuses];
+        // A sidecar is killed when the main containers have ended, and is then not the cause.
+        if condition("Initialized").is_some_and(|c| c.status == "True") {
+            containers.reverse();
+        }
         let mut containers = containers.into_iter().flatten().flatten();
         if let Some(fault) = containers.find_map(container_fault) {
             return Standing::Failing(fault);
@@ -153,11 +157,11 @@ impl Judged for Deployment {
         let desired = self.spec.as_ref().and_then(|spec| spec.replicas);
         let standing = Standing::of_replicas(status.and_then(|s| s.ready_replicas), desired);
 
-        // The pods of the old revision keep the count full while a rollout is stuck.
+        // The pods of the old revision stay ready while a rollout is stuck.
         let conditions = status.and_then(|status| status.conditions.as_ref());
         let mut conditions = conditions.into_iter().flatten();
         match conditions.find(|c| c.reason.as_deref() == Some(STALLED)) {
-            Some(stalled) if standing == Standing::Ready => {
+            Some(stalled) if matches!(standing, Standing::Ready | Standing::Degraded(_)) => {
                 Standing::Degraded(Fault::new(STALLED, stalled.message.as_deref()))
             }
             _ => standing,

@@ -51,6 +51,7 @@ fn ingress_without_an_address_gets_the_remedy_and_the_patience_for_its_class() {
 #[test]
 fn ingress_that_a_controller_may_serve_gets_no_warning() {
     let edge = class("edge", "example.com/edge", 0);
+    let nginx = class("nginx", "k8s.io/ingress-nginx", 0);
     let note = Some(Severity::Note);
     let warning = Some(Severity::Warning);
     let annotated = |name: &str| json!({ "annotations": { "kubernetes.io/ingress.class": name } });
@@ -62,6 +63,7 @@ fn ingress_that_a_controller_may_serve_gets_no_warning() {
         (json!({}), Some("gone"), vec![&edge], [warning, warning]),
         (json!({}), Some("gone"), vec![], [warning, warning]),
         (json!({}), None, vec![&edge], [note, None]),
+        (json!({}), None, vec![&nginx], [warning, None]),
         (json!({}), None, vec![], [warning, note]),
         (annotated("edge"), None, vec![&edge], [note, None]),
         (annotated("gone"), None, vec![&edge], [warning, note]),
@@ -172,6 +174,16 @@ fn problems_of_a_node_are_ordered_by_severity() {
     assert_eq!(Vec::from_iter(found), expected);
 }
 
+#[test]
+fn unknown_enforcement_of_policies_is_a_note() {
+    let severity = |status| condition_severity("NetworkPolicyUnenforced", status);
+
+    assert_eq!(
+        ["Unknown", "False"].map(severity),
+        [Some(Severity::Note), None]
+    );
+}
+
 /// Judges an object at one o'clock, and returns its state with the reason of its fault.
 fn standing<K: Judged + DeserializeOwned>(object: Value) -> String {
     let now = "2030-01-01T01:00:00Z".parse().unwrap();
@@ -193,6 +205,10 @@ fn pod_is_failing_for_a_fault_or_after_five_minutes_without_being_ready() {
     };
     let waiting = |reason: &str| json!({ "initContainerStatuses": [{ "state": { "waiting": { "reason": reason } } }] });
     let killed = json!([{ "state": { "terminated": { "exitCode": 137, "reason": "OOMKilled" } } }]);
+    let mut with_sidecar = condition("Initialized", "True", "", new);
+    with_sidecar["containerStatuses"] = killed.clone();
+    with_sidecar["initContainerStatuses"] =
+        json!([{ "state": { "terminated": { "exitCode": 143 } } }]);
     let evicted = json!({ "reason": "Evicted", "containerStatuses": killed });
     let killed = json!({ "containerStatuses": killed });
     let unschedulable = condition("PodScheduled", "False", "Unschedulable", new);
@@ -211,6 +227,7 @@ fn pod_is_failing_for_a_fault_or_after_five_minutes_without_being_ready() {
         (new, None, waiting("ContainerCreating"), "Starting"),
         (new, None, waiting("ErrImagePull"), "Failing ErrImagePull"),
         (new, None, killed.clone(), "Failing OOMKilled"),
+        (new, None, with_sidecar, "Failing OOMKilled"),
         (new, None, evicted, "Failing Evicted"),
         (old, None, json!({ "phase": "Succeeded" }), "Finished"),
         (old, Some(new), killed, "Terminating"),
@@ -230,6 +247,7 @@ fn deployment_is_judged_by_its_ready_pods_and_its_rollout() {
         (0, 0, "", "Finished"),
         (0, 2, stalled, "Failing PodsNotReady"),
         (1, 2, "", "Degraded PodsNotReady"),
+        (3, 4, stalled, "Degraded ProgressDeadlineExceeded"),
         (3, 2, "", "Ready"),
         (2, 2, stalled, "Degraded ProgressDeadlineExceeded"),
     ] {

@@ -21,6 +21,7 @@ use std::time::Duration;
 pub const ANNOUNCER_ANNOTATION: &str = "luthier/announces-load-balancers";
 /// The reason of the note on an Ingress that has an address, but no IngressClass.
 pub const UNCONFIRMED_ADDRESS: &str = "UnconfirmedAddress";
+const NO_CONTROLLER: &str = "NoIngressController";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 /// The time for a class to follow an Ingress of the same manifest.
@@ -80,12 +81,15 @@ impl Unserved {
         let due = deadlines.fold(after(&ingress.metadata, CLASS_PATIENCE), Ord::max);
 
         let has_class = class.is_some() || (named.is_none() && !classes.is_empty());
+        // Unless configured otherwise, ingress-nginx ignores an Ingress that names no class.
+        let is_ignored = named.is_none() && classes.iter().copied().all(is_nginx);
         let (severity, reason) = match (has_class, has_address) {
             (true, true) => return None,
+            (true, false) if is_ignored => (Severity::Warning, NO_CONTROLLER),
             (true, false) => (Severity::Note, "NoAddress"),
             // Only the field refers to an object. The annotation is older than IngressClasses.
             (false, true) if field.is_none() => (Severity::Note, UNCONFIRMED_ADDRESS),
-            (false, _) => (Severity::Warning, "NoIngressController"),
+            (false, _) => (Severity::Warning, NO_CONTROLLER),
         };
         let message = if has_class {
             without_address(class.copied(), classes)
@@ -172,8 +176,12 @@ fn controller(class: &IngressClass) -> &str {
         .unwrap_or_default()
 }
 
+fn is_nginx(class: &IngressClass) -> bool {
+    controller(class).starts_with(NGINX)
+}
+
 fn patience(class: &IngressClass) -> Duration {
-    if controller(class).starts_with(NGINX) {
+    if is_nginx(class) {
         NGINX_PATIENCE
     } else {
         CONTROLLER_PATIENCE
