@@ -175,6 +175,8 @@ pub use error::{BuildError, BuildErrorKind};
 #[doc(inline)]
 pub use http::{ClientAddress, Mount};
 pub use luthier_outbound::Proxies;
+#[doc(hidden)]
+pub use plugins::admission::node_may_label;
 pub use plugins::{
     admission::{AdmissionHook, AdmissionRequest, Denial},
     authentication,

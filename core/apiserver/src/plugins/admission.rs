@@ -33,6 +33,7 @@ mod storage;
 mod totals;
 
 pub use hook::{AdmissionHook, AdmissionRequest, Denial};
+pub use node::may_label as node_may_label;
 pub use pod::DefaultTolerations;
 
 use super::authorization::{Authorizer, grant::Escalation};

@@ -8,8 +8,8 @@ use crate::{
     discovery::LOCAL_DATA_DIR,
     node, server,
 };
-use luthier::{ControlPlane, Worker, env::Env, runtime_oci::Registries};
-use std::path::Path;
+use luthier::{ControlPlane, Worker, apiserver::node_may_label, env::Env, runtime_oci::Registries};
+use std::{collections::BTreeSet, fs, io, path::Path};
 use tracing::{Dispatch, dispatcher};
 
 impl Command {
@@ -28,7 +28,10 @@ impl Command {
             Self::Doctor(doctor) => {
                 let args = &doctor.up.server;
                 if doctor.agent {
-                    of_node(&args.node, args.clustering.server.as_deref(), reads_files)
+                    let mut checks =
+                        of_node(&args.node, args.clustering.server.as_deref(), reads_files);
+                    checks.extend(of_registration(&args.node, &args.data.data_dir));
+                    checks
                 } else {
                     of_server(args, is_new(args), reads_files)
                 }
@@ -56,6 +59,7 @@ fn starting_server(args: &Server, reads_files: bool) -> Vec<Outcome> {
 
 fn starting_agent(args: &Agent, reads_files: bool) -> Vec<Outcome> {
     let mut checks = of_node(&args.node, args.server.as_deref(), reads_files);
+    checks.extend(of_registration(&args.node, &args.data.data_dir));
     if args.server.is_some() && lacks(&args.data.data_dir, "pki") {
         checks.push(check_token(&args.token));
     }
@@ -67,6 +71,7 @@ fn of_server(args: &Server, is_new: bool, reads_files: bool) -> Vec<Outcome> {
     let builder = ControlPlane::builder(env.clone()).data_dir(args.data.data_dir.clone());
     let builder = server::with_values(builder, args);
     let mut checks = vec![builder.and_then(|b| b.check(is_new, reads_files).map_err(Into::into))];
+    checks.push(check_advertised(args));
 
     if reads_files {
         checks.push(args.access.to_access(&[]).check(&env).map_err(Into::into));
@@ -74,6 +79,9 @@ fn of_server(args: &Server, is_new: bool, reads_files: bool) -> Vec<Outcome> {
     }
     if !args.disable_agent {
         checks.extend(of_node(&args.node, None, reads_files));
+        if is_new {
+            checks.extend(of_registration(&args.node, &args.data.data_dir));
+        }
     }
     checks
 }
@@ -90,6 +98,49 @@ fn of_node(args: &Node, servers: Option<&str>, reads_files: bool) -> Vec<Outcome
         checks.push(Registries::load(file).map(drop).map_err(Into::into));
     }
     checks
+}
+
+/// Checks what the API would refuse in a new Node. An existing one may have such a label already.
+fn of_registration(args: &Node, data_dir: &Path) -> Vec<Outcome> {
+    let is_unused = match fs::read_dir(data_dir) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    if !is_unused {
+        return Vec::new();
+    }
+
+    let mut faults = Vec::new();
+    for text in &args.node_label {
+        if node::label(text).is_ok_and(|(key, _)| !node_may_label(key)) {
+            faults.push(format!(
+                "--node-label {text} is reserved, so a node may not set it: use `kubectl label node`"
+            ));
+        }
+    }
+    let mut seen = BTreeSet::new();
+    for text in &args.node_taint {
+        if node::taint(text).is_ok_and(|taint| !seen.insert((taint.key, taint.effect))) {
+            faults.push(format!(
+                "--node-taint {text} has the key and the effect of another"
+            ));
+        }
+    }
+    faults.into_iter().map(|why| Err(why.into())).collect()
+}
+
+fn check_advertised(args: &Server) -> Outcome {
+    let is_of_node =
+        server::bind_address(args).is_unspecified() && args.node.node_external_ip.is_empty();
+    let (flag, ip) = match (args.advertise_address, args.node.node_ip.first()) {
+        (Some(ip), _) => ("--advertise-address", ip),
+        (None, Some(ip)) if is_of_node => ("--node-ip", *ip),
+        _ => return Ok(()),
+    };
+    if ip.is_unspecified() || ip.is_multicast() {
+        return Err(format!("{flag} is {ip}: expected a unicast address").into());
+    }
+    Ok(())
 }
 
 fn check_token(args: &JoinToken) -> Outcome {

@@ -250,24 +250,32 @@ impl<'a> Search<'a> {
     fn flag_behind<'l>(&mut self, message: &str, line: &'l Line) -> Option<&'l str> {
         let (quoted, others): (Vec<_>, Vec<_>) =
             line.settings().partition(|one| quotes(message, &one.value));
-        // Without this flag, the records of another directory would be read.
-        for setting in quoted
-            .into_iter()
-            .chain(others)
-            .filter(|one| one.name != "data-dir")
-        {
-            let mut rest = line.clone();
-            rest.remove(&setting.name);
-            let is_cause = match self.attempt(&rest, &mut Vec::new()) {
-                Ok(_) => true,
-                Err(Rejection::Usage(_)) => quotes(message, &setting.value),
-                Err(Rejection::Values(left)) => left.iter().all(|one| one != message),
-            };
-            if is_cause {
-                return Some(&setting.name);
+        // A flag that another requires cannot be tried alone.
+        let mut untried = None;
+        for setting in quoted {
+            match self.is_cause(&setting.name, message, line) {
+                Some(true) => return Some(&setting.name),
+                Some(false) => {}
+                None => untried = untried.or(Some(setting.name.as_str())),
             }
         }
-        None
+        let mut names = others.into_iter().map(|one| one.name.as_str());
+        untried.or_else(|| names.find(|name| self.is_cause(name, message, line) == Some(true)))
+    }
+
+    fn is_cause(&mut self, flag: &str, message: &str, line: &Line) -> Option<bool> {
+        // Without this one, the records of another directory would be read.
+        if flag == "data-dir" {
+            return Some(false);
+        }
+
+        let mut rest = line.clone();
+        rest.remove(flag);
+        match self.attempt(&rest, &mut Vec::new()) {
+            Ok(_) => Some(true),
+            Err(Rejection::Usage(_)) => None,
+            Err(Rejection::Values(left)) => Some(left.iter().all(|one| one != message)),
+        }
     }
 }
 

@@ -47,6 +47,14 @@ struct Assembled {
 }
 
 impl Builder {
+    /// Rejects the patterns of unsafe sysctls that a start would. For the command line only.
+    #[doc(hidden)]
+    pub fn check_unsafe_sysctls(patterns: &[String]) -> std::io::Result<()> {
+        AllowList::new("", patterns)
+            .map(drop)
+            .map_err(std::io::Error::other)
+    }
+
     /// Registers the Node and starts the agent.
     ///
     /// Retries for as long as the API server is unreachable, and meanwhile restarts the containers

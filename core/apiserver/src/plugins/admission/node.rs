@@ -333,7 +333,8 @@ fn own_node(write: &Write<'_>, new: Option<&Tree>, quoted: &str) -> Result<()> {
     })
 }
 
-fn may_label(key: &str) -> bool {
+/// Returns whether a node may give its own Node a label with this key.
+pub fn may_label(key: &str) -> bool {
     let Some((space, _)) = key.split_once('/') else {
         return true;
     };

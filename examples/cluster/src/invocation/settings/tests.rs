@@ -143,6 +143,22 @@ fn missing_partners_contradictions_and_the_faults_of_a_start_are_reported_togeth
         ("kubelet-port: 6443", "the same port"),
         ("cluster-cidr: 10.43.0.0/16", "overlaps --service-cidr"),
         ("cni-timeout: 5s", "requires --network cni"),
+        ("advertise-address: 0.0.0.0", "unicast address"),
+        (
+            "node-label: node-role.kubernetes.io/worker=true",
+            "is reserved",
+        ),
+        (
+            "node-taint: a:NoSchedule,a=b:NoSchedule",
+            "effect of another",
+        ),
+        ("allowed-unsafe-sysctls: vm.a", "not a namespaced sysctl"),
+        (
+            "container-runtime-endpoint: containerd",
+            "expected a socket",
+        ),
+        ("datastore-endpoint: etcd:2379", "a URL of etcd"),
+        ("write-kubeconfig: /", "is a directory"),
         ("mtu: 5", "--mtu is 5"),
         ("pause-image: a", "only to Docker"),
         ("eviction-soft: memory.available<1Gi", "grace"),

@@ -8,9 +8,9 @@ use crate::{
     node, server, usage_error,
 };
 use clap::{Arg, Command};
-use luthier::kubelet::KubeletOptions;
+use luthier::kubelet::{self, KubeletOptions};
 use nix::unistd::{AccessFlags, access};
-use std::io;
+use std::{io, path::Path};
 
 /// The value names of the flags that take a whole list as one value.
 pub(super) const LISTS: [&str; 5] = ["AMOUNTS", "CIDRS", "PERIODS", "RESOURCES", "THRESHOLDS"];
@@ -174,8 +174,25 @@ fn check_for_server(name: &str, value: &str) -> Outcome {
             Some((scheme @ ("mysql" | "nats" | "postgres" | "postgresql" | "sqlite"), _)) => Err(
                 format!("Luthier has no {scheme} datastore; use the built-in store or etcd").into(),
             ),
-            _ => Ok(()),
+            Some(("unix", _)) => Ok(()),
+            _ => match value.parse::<http::Uri>() {
+                Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => Ok(()),
+                _ => Err("expected a URL of etcd, such as https://HOST:2379".into()),
+            },
         },
+        "service-cidr"
+            if value
+                .parse()
+                .is_ok_and(|net: ipnet::IpNet| net.prefix_len() == net.max_prefix_len()) =>
+        {
+            Err(format!("{value} has no address for a Service").into())
+        }
+        "write-kubeconfig" if Path::new(value).is_dir() => {
+            Err(format!("{value} is a directory").into())
+        }
+        "etcd-snapshot-dir" if Path::new(value).is_file() => {
+            Err(format!("{value} is not a directory").into())
+        }
         _ => Ok(()),
     }
 }
@@ -183,6 +200,12 @@ fn check_for_server(name: &str, value: &str) -> Outcome {
 fn check_for_node(name: &str, value: &str) -> Outcome {
     match name {
         "node-name" => node::check_name(value),
+        "allowed-unsafe-sysctls" => {
+            Ok(kubelet::Builder::check_unsafe_sysctls(&[value.to_owned()])?)
+        }
+        "container-runtime-endpoint" if !value.trim_start_matches("unix://").starts_with('/') => {
+            Err("expected a socket, such as unix:///run/containerd/containerd.sock".into())
+        }
         "node-label" => node::label(value).map(drop),
         "node-taint" => node::taint(value).map(drop),
         _ if KubeletOptions::FLAGS.iter().any(|flag| flag.name == name) => {
