@@ -8,7 +8,7 @@ use crate::{
 };
 use k8s_openapi::api::core::v1::Taint;
 use luthier::{
-    ControlPlane, DataDir, Worker,
+    ControlPlane, DataDir, Defaults, Worker,
     env::{Cancel, Env},
     kubelet::ImageCredentials,
     machine,
@@ -30,7 +30,7 @@ pub(crate) fn addresses(args: &Node) -> Outcome<(Option<IpAddr>, Option<IpAddr>)
 }
 
 /// Returns the only addresses at which a server's kubelet listens, or none for all.
-pub(crate) fn kubelet_addresses(server: &Server) -> Vec<IpAddr> {
+pub(crate) fn kubelet_addresses(server: &Server, defaults: Defaults) -> Vec<IpAddr> {
     if let Some(own) = server.node.kubelet_address {
         return Vec::from_iter((!own.is_unspecified()).then_some(own));
     }
@@ -39,12 +39,34 @@ pub(crate) fn kubelet_addresses(server: &Server) -> Vec<IpAddr> {
     let node_ip = node_ip.filter(|ip| !ip.is_unspecified());
     match server.bind_address.filter(|ip| !ip.is_unspecified()) {
         _ if server.node.bind_node_ip => Vec::from_iter(node_ip),
+        // Scrapers and older servers may rely on another address.
+        _ if defaults < Defaults::V0_1_2 => Vec::new(),
         // The user has named this as the address at which others reach the node.
         Some(bound) => [bound]
             .into_iter()
             .chain(node_ip.filter(|ip| *ip != bound))
             .collect(),
         None => Vec::new(),
+    }
+}
+
+/// Returns a note if the kubelet's addresses are more than `--bind-address`, or lack the node's.
+fn kubelet_note(server: &Server, addresses: &[IpAddr], own: IpAddr) -> Option<String> {
+    let bound = server.bind_address.filter(|ip| !ip.is_unspecified())?;
+    let remedy = format!("--kubelet-arg address={bound} restricts it to the --bind-address");
+    match addresses {
+        _ if server.node.kubelet_address.is_some() => None,
+        [] => Some(format!(
+            "the kubelet listens on all addresses, under this data directory's defaults; {remedy}"
+        )),
+        [only] if *only == own => None,
+        [_] => Some(format!(
+            "the kubelet listens only at the --bind-address {bound}; for scrapers of its metrics, \
+             add --node-ip {own}"
+        )),
+        _ => Some(format!(
+            "the kubelet listens at the node's address {own} too; {remedy}"
+        )),
     }
 }
 
@@ -81,7 +103,7 @@ pub(crate) async fn start_local(
     let name = name.unwrap_or_else(|| machine::name_in(data.path()));
     progress.begin(format!("starting node {name}"));
     let builder = configure(cluster.local_worker(&name), args, data, progress)?;
-    let bound = kubelet_addresses(server);
+    let bound = kubelet_addresses(server, Defaults::of(data.path())?);
     let builder = bound
         .iter()
         .copied()
@@ -91,15 +113,8 @@ pub(crate) async fn start_local(
         worker = builder.start() => worker?,
     };
     args.flags.save(data.path());
-    let own = worker.address();
-    if let [only] = bound[..]
-        && only != own
-        && args.kubelet_address.is_none()
-    {
-        progress.note(&format!(
-            "the kubelet listens only at the --bind-address {only}; for scrapers of its metrics, \
-             add --node-ip {own}"
-        ));
+    if let Some(note) = kubelet_note(server, &bound, worker.address()) {
+        progress.note(&note);
     }
     luthier::env::select! {
         () = shutdown.cancelled() => {}

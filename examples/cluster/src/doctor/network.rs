@@ -6,7 +6,7 @@ use super::{
 };
 use crate::server::bind_address;
 use luthier::{
-    DataDir,
+    DataDir, Defaults,
     net::ErrorKind,
     net_linux::{FirewallState, Obstacle, check_nftables, find_firewalls},
 };
@@ -124,7 +124,13 @@ pub(super) fn ports(start: &Start<'_>) -> Findings {
         }
     }
     if start.needs_node().is_ok() {
-        let (ip, ip_flag) = match crate::node::kubelet_addresses(server)[..] {
+        // The parser of the flags has reported a damaged record.
+        let defaults = Defaults::of(start.data_dir).unwrap_or(Defaults::LATEST);
+        let (ip, ip_flag) = match crate::node::kubelet_addresses(
+            server,
+            start.node.defaults.unwrap_or(defaults),
+        )[..]
+        {
             [only] if server.bind_address == Some(only) => (only, "--bind-address"),
             [only] if start.node.kubelet_address.is_some() => (only, "--kubelet-arg address"),
             [only] => (only, "--node-ip"),

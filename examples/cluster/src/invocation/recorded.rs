@@ -5,7 +5,7 @@ use crate::{
     args::node_flags::{ADMISSION_PLUGINS, NodeFlags},
     args::{Node, Server, StoreKind},
     cli::{Cli, Command},
-    discovery, node,
+    discovery,
     usage_error::cause,
 };
 use clap::{ArgMatches, CommandFactory, FromArgMatches, parser::ValueSource};
@@ -82,7 +82,6 @@ pub(super) fn complete(
         ));
     }
     notes.extend(server_of(cli).and_then(ignore_peers_in_memory));
-    notes.extend(server_of(cli).and_then(|server| second_kubelet_address(server)));
     Ok(())
 }
 
@@ -111,17 +110,6 @@ fn ignore_peers_in_memory(server: &mut Server) -> Option<String> {
     peers.cluster_init = false;
     peers.server = None;
     Some("--store memory cannot be replicated, so --cluster-init and --server are ignored".into())
-}
-
-/// Returns a note if the kubelet listens at another address than `--bind-address` too.
-fn second_kubelet_address(server: &Server) -> Option<String> {
-    match node::kubelet_addresses(server)[..] {
-        [bound, node_ip] if !server.disable_agent => Some(format!(
-            "the kubelet listens at the node's address {node_ip} too; --kubelet-arg \
-             address={bound} closes that"
-        )),
-        _ => None,
-    }
 }
 
 fn server_of(cli: &mut Cli) -> Option<&mut Server> {

@@ -115,18 +115,29 @@ fn kubelet_listens_only_at_the_given_addresses_and_every_server_reaches_it() {
     };
     let probe = "kubectl get --raw /api/v1/nodes/a/proxy/livez";
 
-    let mut server = start(&["--node-ip=127.0.0.2"]);
+    let mut old = start(&["--defaults=0.1.1"]);
+    assert_eq!(open_addresses().len(), 3);
+    assert!(
+        old.log().contains("--kubelet-arg address="),
+        "{}",
+        old.log()
+    );
+    old.signal("TERM");
+    assert!(old.wait());
+
+    let mut server = start(&["--defaults=0.1.2", "--node-ip=127.0.0.2"]);
     assert_eq!(open_addresses(), [a.address.as_str(), "127.0.0.2"]);
     assert_eq!(a.sh(probe), "ok");
     server.signal("TERM");
     assert!(server.wait());
 
     // The Node now has an address at which its kubelet does not listen.
-    let _server = start(&[]);
+    let server = start(&[]);
     let _second = join(&a, &b, &[]);
     assert_eq!(open_addresses(), [a.address.as_str()]);
     assert_eq!(a.sh(probe), "ok");
     assert_eq!(b.sh(probe), "ok");
+    assert!(server.log().contains("add --node-ip"), "{}", server.log());
 }
 
 #[test]

@@ -390,10 +390,6 @@ fn every_honoured_flag_of_the_table_has_a_counterpart() {
 #[test]
 fn setting_that_restricts_less_than_in_k3s_is_noted() {
     for (text, expected) in [
-        (
-            "bind-address: 127.0.0.1\nnode-ip: 192.0.2.1",
-            "listens at the node's address 192.0.2.1",
-        ),
         ("anonymous-auth:", "has no value"),
         ("disable: servicelb", "replaces the file's list"),
     ] {
@@ -428,7 +424,8 @@ fn kubelet_of_a_server_listens_only_at_the_addresses_that_were_given() {
             "[192.0.2.1]",
         ),
     ] {
-        let addresses = crate::node::kubelet_addresses(&server("server", &[text]));
+        let addresses =
+            crate::node::kubelet_addresses(&server("server", &[text]), luthier::Defaults::LATEST);
         assert_eq!(format!("{addresses:?}"), expected, "{text}");
     }
 }
