@@ -22,10 +22,12 @@ use crate::{
     requests::MOCK_GROUP,
 };
 use luthier_env::Rng;
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The words of a longer text are followed by its hash.
 const MAX_NAME_WORDS: usize = 5;
+/// The longest usual time between two requests of one reconcile.
+const MAX_STEP_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY: &str = Disturbance::FailedRequest.family();
 
 #[derive(Clone, Debug)]
@@ -230,27 +232,28 @@ impl Namer {
             return None;
         }
 
-        let last = record
-            .trace
-            .requests
-            .iter()
-            .rfind(|it| is_reconcile_step(it))?;
-        let mut streaks = record.failure_streaks();
-        let (_, attempts) = streaks.find(|(other, _)| std::ptr::eq(*other, last))?;
-        let status = last.status.filter(|status| matches!(status, 404 | 409))?;
-        // A long backoff allows few attempts, but the last of them is late in the run.
-        let is_retried =
-            attempts >= MIN_RETRIES || attempts > 1 && last.time >= record.duration / 3;
-        if !is_retried || self.usual_failures.contains(&last.summary) {
-            return None;
-        }
-        let info = &last.info;
-        Some(format!(
-            "{} {} {} {status}",
-            info.verb,
-            info.resource,
-            self.role_in(&info.name)
-        ))
+        let is_unusual = |request: &&TracedRequest| {
+            request.is_success() || !self.usual_failures.contains(&request.summary)
+        };
+        let requests = record.trace.requests.iter().filter(is_unusual);
+        let steps = Vec::from_iter(requests.filter(|it| is_reconcile_step(it)));
+
+        let obstacles = record.failure_streaks().filter_map(|(last, attempts)| {
+            let status = last.status.filter(|status| matches!(status, 404 | 409))?;
+            // A long backoff allows few attempts, but the last of them is late in the run.
+            let is_recent = last.time >= record.duration / 3 || record.trace.is_full();
+            if attempts == 1 || !is_recent || !ends_reconciles(&steps, last, attempts) {
+                return None;
+            }
+            let info = &last.info;
+            Some(format!(
+                "{} {} {} {status}",
+                info.verb,
+                info.resource,
+                self.role_in(&info.name)
+            ))
+        });
+        obstacles.min()
     }
 
     /// Names what each step of a run has met, without its position, which depends on the seed.
@@ -353,6 +356,21 @@ impl Namer {
         let skipped = firsts[..reached].iter().rfind(|it| is_lost(it))?;
         Some(format!(" {} {}", skipped.resource, skipped.role))
     }
+}
+
+/// Returns whether most of the last `attempts` of `request` are followed by a pause or by the next
+/// attempt. An operator that tolerates the error goes on at once, while other reconciles only
+/// sometimes coincide.
+fn ends_reconciles(steps: &[&TracedRequest], request: &TracedRequest, attempts: usize) -> bool {
+    let own = (0..steps.len())
+        .rev()
+        .filter(|index| steps[*index].summary == request.summary);
+    let is_last = |index: &usize| {
+        steps.get(index + 1).is_none_or(|next| {
+            next.summary == request.summary || next.time > steps[*index].time + MAX_STEP_INTERVAL
+        })
+    };
+    own.take(attempts).filter(is_last).count() > attempts / 2
 }
 
 /// Returns false for the requests that go on after a reconcile has failed: those of caches and

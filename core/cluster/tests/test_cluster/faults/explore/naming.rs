@@ -6,8 +6,14 @@ use super::{
 };
 use crate::fixtures::config_map;
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{Api, Client, api::Patch};
-use luthier::testing::{Disturbance, Explorer, Identity, Result, secs};
+use kube::{
+    Api, Client,
+    api::{Patch, PatchParams},
+};
+use luthier::{
+    env::Env,
+    testing::{Disturbance, Explorer, Identity, Result, secs},
+};
 use serde_json::json;
 use std::future::pending;
 
@@ -118,6 +124,15 @@ fn suggested_entry_accepts_all_runs_of_its_finding_and_no_later_bug() {
     assert_reports(&bare, &[&format!("accept these instead:\n  {entry}")]);
 }
 
+async fn resync(env: Env, client: Client) -> Result {
+    let maps = Api::<ConfigMap>::default_namespaced(client);
+    let map = Patch::Apply(config_map("other", 1));
+    loop {
+        maps.patch("other", &PatchParams::apply("op"), &map).await?;
+        env.sleep(secs(17)).await;
+    }
+}
+
 /// Its clean-up fails if one of the ConfigMaps is gone already.
 async fn reconcile_strictly(client: &Client) -> Result {
     let pages = Api::<Page>::default_namespaced(client.clone());
@@ -161,6 +176,7 @@ fn clean_up_that_is_stuck_on_a_404_has_one_name_after_a_fault_and_an_early_delet
                     env.sleep(secs(25)).await;
                 }
             });
+            c.process_with_env("healthy", Identity::admin(), resync);
             c.sleep(secs(5)).await;
             c.api::<Page>().delete("shop", &Default::default()).await?;
             if awaits_deletion {
