@@ -65,6 +65,7 @@ pub struct Explorer {
     time_budget: Duration,
     stop: Cancel,
     accepted: Acceptance,
+    allows_tolerated_refusals: bool,
     output: Output,
     replayed: Option<Vec<String>>,
 }
@@ -79,8 +80,7 @@ impl Builder {
     ///    requests that only a disturbed run sent are made to fail, and random faults that were
     ///    harmless alone are combined.
     /// 3. A run shows a bug if it fails, if it breaks an [invariant](TestCluster::always), if RBAC
-    ///    refuses a request that the process needs, or if it ends in another state than the
-    ///    undisturbed run. The states
+    ///    refuses a request, or if it ends in another state than the undisturbed run. The states
     ///    are compared as by [`each_crash_point`](Self::each_crash_point), but a difference in the
     ///    objects that is gone 22 virtual minutes later does not count. Where the search acts as
     ///    another client, a run shows a bug if a child is not repaired, if a foreign finalizer or
@@ -114,6 +114,7 @@ impl Builder {
             time_budget: Duration::MAX,
             stop: Cancel::new(),
             accepted: Acceptance::default(),
+            allows_tolerated_refusals: false,
             output: Output::default(),
             replayed: None,
         }
@@ -192,6 +193,14 @@ impl Explorer {
     /// that damage after any trigger.
     pub fn with_accepted_finding(mut self, name: impl Into<String>) -> Self {
         self.accepted.0.insert(name.into());
+        self
+    }
+
+    /// Lets a `get` or `list` that RBAC refuses pass, if the process does the same in a run that has
+    /// the right. The report then lists it as [untested](Exploration::untested). By default every
+    /// refused request is a finding.
+    pub fn with_tolerated_refusals(mut self) -> Self {
+        self.allows_tolerated_refusals = true;
         self
     }
 

@@ -261,6 +261,7 @@ impl Command {
         let mut explorer = self
             .cluster(scenario, &program.mode)
             .explore(async move |cluster| player::play(&cluster, &played, &main).await)
+            .with_tolerated_refusals()
             .with_stop(self.stop.clone());
         for field in &scenario.settings.fixed_fields {
             explorer = explorer.with_fixed_field(&field.kind, &field.pointer);

@@ -28,7 +28,9 @@ pub(super) struct Gaps {
     refusals: BTreeMap<String, String>,
     /// A line for each request that only a disturbed run has retried to its end.
     retries: BTreeMap<String, String>,
-    tolerated_rights: BTreeSet<String>,
+    /// The line for each right that a run has tolerated, by its name.
+    tolerated_rights: BTreeMap<String, String>,
+    needed_rights: rights::Names,
     lines: BTreeSet<String>,
 }
 
@@ -39,12 +41,14 @@ impl Gaps {
 
     pub(super) fn add_run(&mut self, plan: &[Step], record: &Record, has_symptom: bool) {
         self.of_programs.extend(record.gaps.iter().cloned());
-        self.tolerated_rights.extend(
-            record
-                .tolerated_rights
-                .iter()
-                .map(rights::describe_tolerated),
-        );
+        for right in rights::missing(&record.trace) {
+            if record.tolerates(&right) {
+                let line = rights::describe_tolerated(&right);
+                self.tolerated_rights.entry(right.name).or_insert(line);
+            } else if has_symptom {
+                self.needed_rights.insert(right.name);
+            }
+        }
         let Some(step) = plan.first() else {
             return;
         };
@@ -108,7 +112,9 @@ impl Gaps {
                 "the requests and watch events after the first 10,000".to_owned(),
             ]);
         }
-        sorts.push(self.tolerated_rights.into_iter().collect());
+        self.tolerated_rights
+            .retain(|name, _| !self.needed_rights.contains(name));
+        sorts.push(self.tolerated_rights.into_values().collect());
         sorts.push(self.lines.into_iter().collect());
         sorts
             .into_iter()

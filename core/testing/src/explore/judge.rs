@@ -8,6 +8,7 @@ use super::{
     runner::{Ending, Outcome, Record, Returned, Run},
     step::{Action, Start, Step},
     symptom::{Namer, Symptom, leading_kind},
+    tolerance::retries_refusal,
 };
 use crate::{
     Builder, Failure, FailureKind,
@@ -27,7 +28,7 @@ use std::{
 type End = Arc<Trial<Returned>>;
 
 pub(super) struct Baseline<'a> {
-    explorer: &'a Explorer,
+    pub(super) explorer: &'a Explorer,
     pub(super) trial: End,
     pub(super) record: Record,
     namer: Namer,
@@ -103,6 +104,9 @@ impl<'a> Baseline<'a> {
             references: Mutex::default(),
         };
         baseline.record.tolerated_rights = baseline.tolerated(&[], &baseline.record, &refused);
+        for right in &baseline.record.tolerated_rights {
+            baseline.missing_rights.remove(&right.name);
+        }
         Ok(baseline)
     }
 
@@ -136,6 +140,14 @@ impl<'a> Baseline<'a> {
 
         let mut symptoms = rights::missing(&record.trace);
         symptoms.retain(|right| !self.missing_rights.contains(&right.name));
+        // A disturbance can make the operator need a right that it otherwise does without.
+        if symptom.is_some() || record.verdict.is_none() && retries_refusal(&self.record, &record) {
+            let refused = rights::names(&symptoms);
+            record
+                .tolerated_rights
+                .retain(|right| !refused.contains(&right.name));
+        }
+        symptoms.retain(|right| !record.tolerates(right));
         let tolerated = self.tolerated(plan, &record, &symptoms);
         record.tolerated_rights.extend(tolerated);
         symptoms.retain(|right| !record.tolerates(right));

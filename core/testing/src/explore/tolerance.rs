@@ -23,9 +23,12 @@ impl Baseline<'_> {
         record: &Record,
         refused: &[Symptom],
     ) -> Vec<Symptom> {
-        // A refused Event or watch is always a loss, so it needs no run.
+        if !self.explorer.allows_tolerated_refusals || refused.is_empty() {
+            return vec![];
+        }
+        // A write or a watch is no probe.
         let requests = record.trace.requests.iter();
-        let lost = requests.filter(|it| it.is_event && it.is_write || it.info.verb == "watch");
+        let lost = requests.filter(|it| has_effect(it) || it.info.verb == "watch");
         let needed = Names::from_iter(lost.filter_map(rights::lacked_by).map(|right| right.name));
         let mut candidates = refused.to_vec();
         candidates.retain(|right| !needed.contains(&right.name));
@@ -62,6 +65,8 @@ impl Baseline<'_> {
             && granted.verdict.as_ref().map(discriminant)
                 == refused.verdict.as_ref().map(discriminant)
             && effects(granted).is_subset(&effects(refused))
+            && refused.loops.len() <= granted.loops.len()
+            && !clearly_exceeds(count_events(refused), count_events(granted))
             && !retries_refusal(granted, refused)
             && ends
                 .next_back()
@@ -79,7 +84,7 @@ fn effects(record: &Record) -> BTreeSet<RequestKind> {
 }
 
 /// Returns whether a refused request is repeated clearly more often than resyncs explain.
-fn retries_refusal(granted: &Record, refused: &Record) -> bool {
+pub(super) fn retries_refusal(granted: &Record, refused: &Record) -> bool {
     let requests = refused.trace.requests.iter();
     let kinds = BTreeSet::from_iter(
         requests
@@ -93,5 +98,15 @@ fn retries_refusal(granted: &Record, refused: &Record) -> bool {
         let late = requests.filter(|it| start.is_none_or(|start| it.time >= start));
         late.filter(|it| kinds.contains(&kind_of(it))).count()
     });
-    attempts > usual + usual.div_ceil(2)
+    clearly_exceeds(attempts, usual)
+}
+
+fn count_events(record: &Record) -> usize {
+    let requests = record.trace.requests.iter();
+    requests.filter(|it| it.is_event && it.is_write).count()
+}
+
+/// Compares two counts, with a margin for the timing of reconciles.
+fn clearly_exceeds(count: usize, usual: usize) -> bool {
+    count > usual + usual.div_ceil(2)
 }

@@ -18,7 +18,8 @@ const ROLE: &str = "
   roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: op },
   subjects: [{ kind: ServiceAccount, name: op }] }";
 
-/// The operator's reaction to a refused list of Secrets. It always tolerates one of Pods.
+/// The operator's reaction to a refused list of Secrets. It tolerates one of Pods, and one of
+/// ConfigMaps unless a write has failed.
 #[derive(Clone, Copy, PartialEq)]
 enum Reaction {
     GoesOn,
@@ -31,6 +32,7 @@ async fn operate(env: Env, client: Client, reaction: Reaction) {
     let secrets = Api::<Secret>::default_namespaced(client.clone());
     let maps = Api::<ConfigMap>::default_namespaced(client);
     drop(pods.list(&Default::default()).await);
+    drop(maps.list(&Default::default()).await);
     let is_refused = secrets.list(&Default::default()).await.is_err();
     if is_refused && reaction == Reaction::SkipsWork {
         pending::<()>().await;
@@ -41,7 +43,6 @@ async fn operate(env: Env, client: Client, reaction: Reaction) {
         .await
         .is_err()
     {
-        drop(maps.get("a").await);
         while maps.list(&Default::default()).await.is_err() {
             env.sleep(secs(300)).await;
         }
@@ -63,7 +64,11 @@ async fn start(c: &TestCluster, reaction: Reaction) -> Result {
 
 fn replay(reaction: Reaction, steps: &[&str]) -> Exploration {
     let explorer = api_only().explore(async move |c| start(&c, reaction).await);
-    explorer.replay(steps.to_vec()).try_run().unwrap()
+    explorer
+        .with_tolerated_refusals()
+        .replay(steps.to_vec())
+        .try_run()
+        .unwrap()
 }
 
 #[test]
@@ -78,7 +83,7 @@ fn tolerated_refusals_are_listed_and_are_no_findings() {
             "It tolerates that",
         ],
     );
-    assert_eq!(report.untested().len(), 2, "{report}");
+    assert_eq!(report.untested().len(), 3, "{report}");
 }
 
 #[test]
@@ -105,4 +110,11 @@ fn tolerated_refusal_does_not_lead_the_error_of_an_undisturbed_run() {
     });
     let failure = explorer.try_run().unwrap_err();
     assert!(failure.message().starts_with("timed out"), "{failure}");
+}
+
+#[test]
+fn every_refusal_is_a_finding_by_default() {
+    let explorer = api_only().explore(async |c| start(&c, Reaction::GoesOn).await);
+    let report = explorer.replay([""; 0]).try_run().unwrap();
+    assert_eq!(report.findings().len(), 3, "{report}");
 }
