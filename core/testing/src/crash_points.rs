@@ -4,6 +4,7 @@ mod diff;
 mod end_state;
 mod masks;
 mod offsets;
+mod revisions;
 mod rollouts;
 mod variation;
 
@@ -11,6 +12,7 @@ pub(super) use diff::{Change, Difference, below, overlap, shorten};
 pub(super) use end_state::{Objects, remove, store_prefix};
 pub(super) use masks::{Masks, UNKNOWN_UID};
 pub(super) use offsets::{DerivedValues, Offsets, Reference};
+pub(super) use revisions::Revisions;
 pub(super) use variation::{SecretValues, Variation, may_be_variation};
 
 use super::{
@@ -111,6 +113,7 @@ impl fmt::Display for CrashPoint {
 pub(super) struct Trial<T> {
     returned: T,
     state: EndState,
+    revisions: Revisions,
     /// The values of Secrets that a process has replaced.
     pub(super) replaced: BTreeSet<variation::Place>,
     pub(super) points: Vec<CrashPoint>,
@@ -346,10 +349,12 @@ impl<T> Trial<T> {
         let state = EndState::read(cluster, &ignored).await?;
         let ledgers = traffic.lock().processes.clone();
         let replaced = traffic.lock().secret_values.replaced.clone();
+        let revisions = traffic.lock().revisions.clone();
         Ok(Self {
             returned,
             state,
             replaced,
+            revisions,
             points: vec![],
             has_crashed: !ledgers
                 .values()

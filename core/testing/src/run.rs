@@ -30,8 +30,6 @@ const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(3600);
 const DEFAULT_START: Duration = Duration::from_secs(1_767_225_600);
 /// It changes the minutes, seconds and milliseconds of every time that a program stores.
 const CLOCK_SHIFT: Duration = Duration::from_millis(67_123);
-/// It exceeds the number of writes by which the starts of two runs differ.
-const REVISION_SHIFT: u32 = 74;
 /// The number of events, and of failed requests, in a report.
 const REPORTED_LINES: usize = 15;
 const REPORTED_LOG_LINES: usize = 30;
@@ -199,11 +197,10 @@ impl Builder {
     }
 
     /// Returns the builder of the `index`-th run, from 1, that differs from the first undisturbed
-    /// one only in its random numbers, its resource versions and the time of day.
+    /// one only in its random numbers and in the time of day.
     pub(super) fn with_other_entropy(&self, index: u32) -> Self {
         let mut other = self.clone();
         other.run.crash_seed = Some(self.crash_seed().wrapping_add(index.into()));
-        other.run.offsets.revisions = REVISION_SHIFT * index;
         if !self.run.pace.is_real() {
             let default = SystemTime::UNIX_EPOCH + DEFAULT_START;
             other.run.start_time =

@@ -46,8 +46,8 @@ pub(crate) type Objects = BTreeMap<String, Vec<Value>>;
 pub(super) struct EndState {
     pub(super) objects: Objects,
     pub(super) masks: Masks,
-    /// The generation of each object, by its resource's prefix in the store and by its path.
-    pub(super) generations: BTreeMap<(String, String), u64>,
+    /// The generation of each object, by its key in the store.
+    pub(super) generations: BTreeMap<String, u64>,
 }
 
 impl EndState {
@@ -99,8 +99,12 @@ impl EndState {
                 object["apiVersion"] = json!(kind.api_version());
                 let metadata = &object["metadata"];
                 if let Some(generation) = metadata["generation"].as_u64() {
-                    let path = format!("{}/{}", metadata["namespace"], metadata["name"]);
-                    generations.insert((store_prefix(&kind.group, &kind.plural), path), generation);
+                    let path = ["namespace", "name"]
+                        .into_iter()
+                        .filter_map(|it| metadata[it].as_str());
+                    let key =
+                        store_prefix(&kind.group, &kind.plural) + &Vec::from_iter(path).join("/");
+                    generations.insert(key, generation);
                 }
                 all.push(object);
             }

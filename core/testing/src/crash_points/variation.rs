@@ -20,7 +20,7 @@ const MAX_FOLLOWED_VALUES: usize = 10_000;
 /// An object of an end state, and a JSON pointer.
 pub(crate) type Place = (String, String);
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Variation {
     /// Fields whose value varies, with the lines that do, or `None` for all.
     values: BTreeMap<Place, Option<BTreeSet<usize>>>,
@@ -81,11 +81,20 @@ impl Variation {
         for end in shifted {
             let found = usual.all_differences(end, Rollouts::Ignored, self);
             let places = BTreeSet::from_iter(found.iter().map(Difference::place));
-            self.values
-                .retain(|place, _| places.contains(place) || known.values.contains_key(place));
+            self.retain_new(&known, |place| places.contains(place));
         }
         // A slow write is no reason to replace a password.
         self.rotated = known.rotated;
+    }
+
+    /// Keeps, of the values that `known` lacks, those at the places that `keeps` accepts.
+    pub(super) fn retain_new(&mut self, known: &Self, keeps: impl Fn(&Place) -> bool) {
+        self.values
+            .retain(|place, _| known.has_value(place) || keeps(place));
+    }
+
+    pub(super) fn has_value(&self, place: &Place) -> bool {
+        self.values.contains_key(place)
     }
 
     fn learn_names(&mut self, one: &Objects, other: &Objects) {

@@ -144,6 +144,7 @@ async fn exchange(
     }
     if actor.is_process && status.is_success() {
         traffic.lock().secret_values.record(&object);
+        traffic.lock().revisions.record(&object);
         if let Some(interceptor) = &interceptor {
             interceptor.after_success(&call, status, &object);
         }

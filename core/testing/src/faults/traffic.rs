@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     CrashPoint, FailureKind, Request,
-    crash_points::SecretValues,
+    crash_points::{Revisions, SecretValues},
     explore::Interceptor,
     needed_rights::{NeededRights, Servers},
     process::Ledger,
@@ -56,6 +56,7 @@ pub(crate) struct State {
     pub(crate) gaps: BTreeSet<Gap>,
     pub(super) expiries: Expiries,
     pub(crate) secret_values: SecretValues,
+    pub(crate) revisions: Revisions,
     /// The kinds and JSON pointers of `with_ignored_field`.
     pub(crate) ignored_fields: Vec<(String, String)>,
     /// The delay of the writes of processes, in a run that looks for stored durations.

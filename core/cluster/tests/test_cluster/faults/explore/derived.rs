@@ -66,6 +66,40 @@ fn hashes_of_metadata_are_ignored_unless_that_of_an_unchanged_generation_differs
     assert_reports(&outdated, &["retry-configmap-generation-data"]);
 }
 
+/// Stores hashes of the first two versions of the page only, and ignores a failed write.
+async fn store_twice(env: Env, client: Client) -> Result {
+    let pages = Api::<Page>::default_namespaced(client.clone());
+    let mut seen = vec![];
+    loop {
+        let Page { metadata, spec, .. } = pages.get("shop").await?;
+        if seen.len() < 2 && !seen.contains(&metadata.generation) {
+            seen.push(metadata.generation);
+            drop(store(&client, "version", hash(metadata.resource_version)).await);
+            store(&client, "generation", hash((metadata.generation, spec))).await?;
+        }
+        env.sleep(secs(15)).await;
+    }
+}
+
+#[test]
+fn outdated_hashes_of_a_version_and_of_a_generation_are_found() {
+    let explorer = api_only().explore(async |c| {
+        c.install::<Page>().await?;
+        c.apply_object(&page("open")).await?;
+        c.process_with_env("op", Identity::admin(), store_twice);
+        c.sleep(secs(5)).await;
+        c.apply_object(&page("closed")).await.map(drop)
+    });
+    let lost = explorer.clone().replay(["op: fail patch configmaps #3"]);
+    assert_reports(&lost.try_run().unwrap(), &["retry-configmap-version-data"]);
+
+    let report = explorer.replay([OTHER_SPEC]).try_run().unwrap();
+    assert_reports(
+        &report,
+        &["spec-configmap-outdated", "generation: /data/key: "],
+    );
+}
+
 async fn store_duration(c: TestCluster) -> Result {
     let start = c.env().now();
     c.process_with_env("op", Identity::admin(), move |env, client| async move {
