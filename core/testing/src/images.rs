@@ -116,6 +116,12 @@ impl Image {
         self.add(Step::Preload)
     }
 
+    /// Gives the images a user, as `USER` in a Dockerfile does. The default is root, with which a
+    /// pod that has `runAsNonRoot` and no `runAsUser` does not start.
+    pub fn user(&self, uid: u32) -> &Self {
+        self.add(Step::User(uid))
+    }
+
     /// Adds a line to the log of containers.
     pub fn log(&self, line: impl Into<String>) -> &Self {
         let line = line.into();
@@ -154,8 +160,9 @@ impl Image {
         let shared = self.cluster.shared();
         lock(&shared.scripts.0).push(Rule {
             pattern: self.pattern.clone(),
+            // A user for all images is a default, and no mistake in a run without pods.
+            has_matched: self.pattern == "*" && matches!(step, Step::User(_)),
             step,
-            has_matched: false,
         });
         let state = shared.state();
         let runtimes = Vec::from_iter(state.boots.values().filter_map(|b| b.runtime.clone()));
@@ -187,6 +194,7 @@ enum Step {
     Change(Arc<dyn Fn(Program) -> Program + Send + Sync>),
     FailPull(String),
     Preload,
+    User(u32),
     Reset,
 }
 
@@ -195,7 +203,7 @@ impl Scripts {
         let steps = self.steps(image).into_iter();
         steps.fold(Program::new(), |program, step| match step {
             Step::Change(change) => change(program),
-            Step::FailPull(_) | Step::Preload => program,
+            Step::FailPull(_) | Step::Preload | Step::User(_) => program,
             Step::Reset => Program::new(),
         })
     }
@@ -203,7 +211,7 @@ impl Scripts {
     pub(super) fn pull_failure(&self, image: &str) -> Option<String> {
         let steps = self.steps(image).into_iter();
         steps.fold(None, |failure, step| match step {
-            Step::Change(_) | Step::Preload => failure,
+            Step::Change(_) | Step::Preload | Step::User(_) => failure,
             Step::FailPull(message) => Some(message),
             Step::Reset => None,
         })
@@ -212,10 +220,21 @@ impl Scripts {
     fn is_preloaded(&self, image: &str) -> bool {
         let steps = self.steps(image).into_iter();
         steps.fold(false, |is_preloaded, step| match step {
-            Step::Change(_) | Step::FailPull(_) => is_preloaded,
+            Step::Change(_) | Step::FailPull(_) | Step::User(_) => is_preloaded,
             Step::Preload => true,
             Step::Reset => false,
         })
+    }
+
+    fn with_user(&self, name: &str, mut image: luthier_runtime::Image) -> luthier_runtime::Image {
+        for step in self.steps(name) {
+            match step {
+                Step::User(uid) => image.user = uid.to_string(),
+                Step::Reset => image.user.clear(),
+                Step::Change(_) | Step::FailPull(_) | Step::Preload => {}
+            }
+        }
+        image
     }
 
     /// Returns the patterns that no image has matched so far.
@@ -261,9 +280,10 @@ impl ImageWrapper for NodeImages {
     async fn status(&self, image: &str) -> luthier_runtime::Result<Option<luthier_runtime::Image>> {
         if self.scripts.is_preloaded(image) {
             let present = luthier_runtime::Image::new(image).with_tags([image.to_owned()]);
-            return Ok(Some(present));
+            return Ok(Some(self.scripts.with_user(image, present)));
         }
-        self.pulled.status(image).await
+        let pulled = self.pulled.status(image).await?;
+        Ok(pulled.map(|pulled| self.scripts.with_user(image, pulled)))
     }
 
     async fn mount(&self, image: &str, target: &Path) -> luthier_runtime::Result<()> {

@@ -74,11 +74,19 @@ fn by_cause<'a>(
     for (uid, history) in histories {
         let has_succeeded = history
             .iter()
+            .filter(|it| !text(&it["message"]).starts_with("Created claim"))
             .any(|it| SUCCESSES.contains(&text(&it["reason"])));
         let object = objects.get(uid).filter(|it| !is_terminating(it));
         let is_up = match (kind, object) {
             (CLAIM, Some(claim)) => claim["status"]["phase"] == "Bound",
             ("Pod", Some(pod)) => is_finished(pod) || is_ready(pod),
+            ("DaemonSet", Some(set)) => {
+                count(set, "/status/currentNumberScheduled")
+                    >= count(set, "/status/desiredNumberScheduled")
+            }
+            ("ReplicaSet" | "StatefulSet", Some(set)) => {
+                count(set, "/status/replicas") >= count(set, "/spec/replicas")
+            }
             _ => has_succeeded,
         };
         let complaint = history.into_iter().rfind(|it| {
@@ -96,6 +104,10 @@ fn by_cause<'a>(
     causes
 }
 
+fn count(object: &Value, pointer: &str) -> u64 {
+    object.pointer(pointer).and_then(Value::as_u64).unwrap_or(0)
+}
+
 fn is_ready(pod: &Value) -> bool {
     items(&pod["status"]["conditions"]).any(|it| it["type"] == "Ready" && it["status"] == "True")
 }
@@ -108,10 +120,13 @@ fn explanation(kind: &str, cause: &str) -> String {
              claim's StorageClass with `provisioner: {PROVISIONER}` and \
              `volumeBindingMode: WaitForFirstConsumer`."
         ),
+        "Pod" if cause.ends_with("image will run as root") => {
+            format!("did not start: {cause}. Set the image's user with `Image::user`.")
+        }
         "Pod" => format!(
             "did not become ready: {cause}. To test rollouts and the code that waits for them, give \
              the scenario the nodes, volumes or objects that the pod needs."
         ),
-        _ => format!("created no pod: {cause}. Give the scenario what the pod needs."),
+        _ => format!("could not create a pod: {cause}. Give the scenario what the pod needs."),
     }
 }

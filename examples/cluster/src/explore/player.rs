@@ -19,11 +19,14 @@ use std::{collections::BTreeSet, time::Duration};
 /// the operator's backoff or in vain, and its polls would be the largest cost of the run.
 const FAST_POLL_TIME: Duration = Duration::from_secs(60);
 const MAX_EXTRA_PAUSE: Duration = Duration::from_secs(10);
+/// The user of every image. The real one is unknown, and root would stop pods with `runAsNonRoot`.
+const IMAGE_UID: u32 = 65532;
 
 /// Runs `scenario` in `cluster`, with `program` as its operator.
 pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &Main) -> Result {
     let settings = &scenario.settings;
     cluster.refuse_outside_hosts();
+    cluster.image("*").user(IMAGE_UID);
     for script in &settings.images {
         crate::test_server::script_image(cluster, script);
     }

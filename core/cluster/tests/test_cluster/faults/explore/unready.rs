@@ -34,7 +34,10 @@ async fn operate(env: Env, client: Client) -> Result {
             "selector": { "matchLabels": labels },
             "template": {
                 "metadata": { "labels": labels },
-                "spec": { "containers": [{ "name": "db", "image": spec["text"] }] },
+                "spec": {
+                    "containers": [{ "name": "db", "image": spec["text"] }],
+                    "securityContext": { "runAsNonRoot": true },
+                },
             },
             "volumeClaimTemplates": [{ "metadata": { "name": "data" }, "spec": {
                 "storageClassName": "fast",
@@ -49,6 +52,7 @@ async fn operate(env: Env, client: Client) -> Result {
 }
 
 async fn start(c: TestCluster) -> Result {
+    c.image("open").user(1000);
     c.install::<Page>().await?;
     c.apply_object(&page("open")).await?;
     c.process_with_env("op", Identity::admin(), operate);
@@ -80,4 +84,17 @@ fn wait_for_a_pod_without_a_storage_class_fails_with_a_remedy_that_works() {
     };
     assert_failure(check(false), FailureKind::Error, &CAUSES);
     assert_eq!(check(true).unwrap().untested(), [""; 0]);
+}
+
+#[test]
+fn set_that_creates_its_claim_but_no_pod_is_untested() {
+    let explorer = TestCluster::builder().explore(async |c| {
+        let quota = "{ apiVersion: v1, kind: ResourceQuota, metadata: { name: none },
+            spec: { hard: { pods: '0' } } }";
+        c.apply_yaml(quota).await?;
+        c.sleep(secs(10)).await;
+        start(c).await
+    });
+    let parts = ["StatefulSet default/db could not create a pod", "quota"];
+    assert_reports(&explorer.replay([""; 0]).run(), &parts);
 }
