@@ -11,7 +11,6 @@ pub(crate) mod doctor;
 pub(crate) mod envtest;
 pub(crate) mod explore;
 pub(crate) mod install;
-mod invalid_value;
 mod k3s;
 mod kubelet;
 mod node;
@@ -25,13 +24,12 @@ pub(crate) use crate::{
     selection::{DataDir, OwnDataDir},
 };
 pub(crate) use controllers::ControllerOptions;
-pub(crate) use invalid_value::InvalidValue;
 pub(crate) use node::{Component, NetworkKind};
 pub(crate) use store::{
     Backup, ClusterState, CompactionMode, Etcd, EtcdPeers, Quota, Snapshot, Update,
 };
 
-use crate::discovery::LOCAL_DATA_DIR;
+use crate::{discovery::LOCAL_DATA_DIR, invalid_value::InvalidValue};
 use clap::{Args, Subcommand, ValueEnum};
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 

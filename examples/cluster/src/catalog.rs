@@ -1,6 +1,6 @@
 //! The user's named clusters on disk. Each has a folder with its record, its log and its data.
 
-use crate::{Context, Outcome, args::InvalidValue, unit::Manager};
+use crate::{Context, Outcome, invalid_value::InvalidValue, unit::Manager};
 use luthier::{DataDir, env::replace_file, rootless::is_machine_root};
 use nix::unistd::{User, geteuid};
 use serde_json::{Value, json};

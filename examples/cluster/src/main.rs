@@ -29,6 +29,7 @@ mod health;
 mod help;
 mod image;
 mod install;
+mod invalid_value;
 mod invocation;
 mod k3s;
 mod kube_apiserver;

@@ -1,6 +1,6 @@
 //! The flags that select the data directory of an existing cluster: by its path, or by its name.
 
-use crate::{args::InvalidValue, catalog::Cluster, discovery::LOCAL_DATA_DIR};
+use crate::{catalog::Cluster, discovery::LOCAL_DATA_DIR, invalid_value::InvalidValue};
 use clap::{
     Arg, ArgMatches, Args, Command, Error, FromArgMatches, error::ErrorKind, parser::ValueSource,
 };
