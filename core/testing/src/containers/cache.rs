@@ -10,9 +10,9 @@
 //! The kernel releases the locks of a process that is killed, and the next process finds an entry
 //! without `bytes` and starts again. Every function here may block.
 //!
-//! The key of a pulled image is made of the ID maps and its full name. That of an archive or a
-//! program's image covers each file's content, or its inode, size, mode and times. Entries share no
-//! layers. Eviction takes the least recently used ones that nobody holds.
+//! A pulled image is keyed by the ID maps and its full name. An archive or a program's image is keyed
+//! by each file's content, or by its inode, size, mode and times. Entries share no layers. The least
+//! recently used entries are evicted first, unless a process holds their lock.
 
 use ring::digest::{Context, SHA256};
 use std::{
