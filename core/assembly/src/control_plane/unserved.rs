@@ -1,5 +1,5 @@
-//! Records a warning event for each Ingress and load balancer that nothing serves, and a normal one
-//! for an Ingress whose controller has published no address.
+//! Records a warning event for each Ingress and load balancer that nothing serves. An Ingress whose
+//! class exists gets one while it has no address, since a class can outlive its controller.
 //!
 //! The loop writes nothing else, so it cannot get in the way of a controller that comes later.
 
@@ -16,7 +16,7 @@ use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::{Env, MonotonicTime, lock};
 use luthier_kube::{
     ObjectKey, Objects, Parts, Recorder, key_of,
-    rules::diagnosis::{Severity, UNCONFIRMED_ADDRESS, Unserved, has_pool_address, is_announcer},
+    rules::diagnosis::{UNCONFIRMED_ADDRESS, Unserved, has_pool_address, is_announcer},
 };
 use luthier_macros::async_impl;
 use std::{collections::BTreeMap, convert::Infallible, sync::Mutex, time::Duration};
@@ -94,11 +94,7 @@ impl UnservedObjects {
             return wait;
         }
         let reason = &unserved.reason;
-        if unserved.severity == Severity::Note {
-            self.recorder.normal(object, reason, unserved.message);
-        } else {
-            self.recorder.warning(object, reason, unserved.message);
-        }
+        self.recorder.warning(object, reason, unserved.message);
         env.sleep(EVENT_SPACING).await;
         REMINDER_INTERVAL
     }

@@ -94,7 +94,7 @@ async fn ingress_has_one_event_that_is_repeated_until_it_is_served() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ingress_of_a_class_gets_a_warning_only_when_the_class_is_removed() {
+async fn ingress_of_a_class_gets_a_warning_without_an_address_and_when_the_class_is_removed() {
     let f = Fixture::start(|_| true).await;
     let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": "true" });
     let metadata = json!({ "name": "edge", "annotations": annotations });
@@ -114,7 +114,7 @@ async fn ingress_of_a_class_gets_a_warning_only_when_the_class_is_removed() {
     let events = Api::<Event>::all(f.client.clone());
     let events = events.list(&Default::default()).await.unwrap();
     let types = Vec::from_iter(events.into_iter().filter_map(|event| event.type_));
-    assert_eq!(types, ["Normal", "Warning"]);
+    assert_eq!(types, ["Warning", "Warning"]);
 }
 
 #[tokio::test(start_paused = true)]
