@@ -135,6 +135,9 @@ pub(super) struct Settings {
     /// Whether load balancers also answer at 127.0.0.1.
     #[cfg(feature = "rootless")]
     pub(super) has_loopback_balancers: bool,
+    /// Whether an unknown CNI plugin counts as using the podCIDRs even without an overlay.
+    #[cfg(feature = "net-cni")]
+    pub(super) presumes_pod_ranges: bool,
     /// Whether the kubelet tries its standard port before a free one.
     pub(super) prefers_standard_port: bool,
     /// Whether the runtime's settings are ignored, and not rejected, where they cannot apply.
@@ -150,6 +153,10 @@ impl Settings {
         #[cfg(feature = "rootless")]
         {
             self.has_loopback_balancers = own >= Defaults::V0_1_2 && self.bind_address.is_none();
+        }
+        #[cfg(feature = "net-cni")]
+        {
+            self.presumes_pod_ranges = own < Defaults::V0_1_2;
         }
 
         if of_network < own {
@@ -295,5 +302,14 @@ mod tests {
         assert!(!new.no_firewall_rules);
         assert_eq!(new.inherits_limits, None);
         assert_eq!(new.node_port_addresses, None);
+    }
+
+    #[test]
+    #[cfg(feature = "net-cni")]
+    fn upgraded_node_still_presumes_that_an_unknown_plugin_uses_pod_ranges() {
+        let under = |defaults| Settings::default().under(defaults, defaults);
+
+        assert!(under(Defaults::V0_1_1).presumes_pod_ranges);
+        assert!(!under(Defaults::V0_1_2).presumes_pod_ranges);
     }
 }

@@ -33,7 +33,9 @@ pub(super) async fn open(
     }
 
     let cni = Cni::open(&cx.env, options.clone()).await?;
-    let followed = Followed::new(cni, options, network.clone());
+    // A plugin that leaves the routes between nodes to the overlay needs the podCIDRs.
+    let presumes_pod_ranges = settings.presumes_pod_ranges || network.overlay().is_some();
+    let followed = Followed::new(cni, options, network.clone(), presumes_pod_ranges);
     followed.follow().await?;
     Ok((Arc::new(Wrapped(followed.clone())), Arc::new(followed)))
 }

@@ -15,15 +15,23 @@ pub(super) struct Followed {
     cni: Cni,
     options: CniOptions,
     network: NodeNetwork,
+    /// Whether an unknown plugin counts as using the podCIDRs.
+    presumes_pod_ranges: bool,
     last: Arc<Mutex<Option<ConfigSummary>>>,
 }
 
 impl Followed {
-    pub(super) fn new(cni: Cni, options: CniOptions, network: NodeNetwork) -> Self {
+    pub(super) fn new(
+        cni: Cni,
+        options: CniOptions,
+        network: NodeNetwork,
+        presumes_pod_ranges: bool,
+    ) -> Self {
         Self {
             cni,
             options,
             network,
+            presumes_pod_ranges,
             last: Arc::default(),
         }
     }
@@ -34,7 +42,7 @@ impl Followed {
             return Ok(());
         };
 
-        let subnets = known_plugins::subnets(&config, self.network.overlay().is_some());
+        let subnets = known_plugins::subnets(&config, self.presumes_pod_ranges);
         let before = lock(&self.last).replace(config.clone());
         if before.as_ref() != Some(&config) && subnets.as_ref().is_some_and(Vec::is_empty) {
             let name = &config.name;

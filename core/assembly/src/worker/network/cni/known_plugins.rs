@@ -47,7 +47,8 @@ const DELEGATING: &[&str] = &["multus", "multus-shim"];
 
 /// Returns the subnets that the plugins have in place of the node's podCIDRs, which are none if
 /// they manage addresses themselves. Returns `None` if they may be using the podCIDRs.
-pub(super) fn subnets(config: &ConfigSummary, has_overlay: bool) -> Option<Vec<IpNet>> {
+/// `presumes_pod_ranges` decides for an unknown plugin.
+pub(super) fn subnets(config: &ConfigSummary, presumes_pod_ranges: bool) -> Option<Vec<IpNet>> {
     if config.takes_pod_ranges {
         return None;
     }
@@ -58,8 +59,7 @@ pub(super) fn subnets(config: &ConfigSummary, has_overlay: bool) -> Option<Vec<I
         return None;
     }
 
-    // An unknown plugin that leaves the routes between nodes to the overlay needs the podCIDRs.
-    let has_own_addresses = find(config, FULL_NETWORKS).is_some() || !has_overlay;
+    let has_own_addresses = find(config, FULL_NETWORKS).is_some() || !presumes_pod_ranges;
     has_own_addresses.then(Vec::new)
 }
 
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn pod_ranges_are_ignored_only_for_plugins_that_manage_addresses() {
-        for (program, ipam, has_overlay, is_ignored) in [
+        for (program, ipam, presumes_pod_ranges, is_ignored) in [
             ("weave-net", "", true, true),
             ("calico", "calico-ipam", false, true),
             ("calico", "host-local", false, false),
@@ -114,7 +114,7 @@ mod tests {
         ] {
             let config = config(json!({ "type": program, "ipam": { "type": ipam } }));
             assert_eq!(
-                subnets(&config, has_overlay),
+                subnets(&config, presumes_pod_ranges),
                 is_ignored.then(Vec::new),
                 "{config:?}"
             );
