@@ -146,7 +146,10 @@ impl Command {
         program: &Program,
         budget: Option<Duration>,
     ) -> Outcome<(Verdict, Suite)> {
-        let head = report::head(scenario, &self.flags.program[0], &program.mode);
+        let mut head = report::head(scenario, &self.flags.program[0], &program.mode);
+        head.extend(
+            report::unread_settings(scenario, &self.flags.scenario).map(|text| ("note", text)),
+        );
         for (label, text) in &head {
             outln!("{:<9} {text}", format!("{label}:"))?;
         }

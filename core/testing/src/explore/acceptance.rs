@@ -46,7 +46,7 @@ impl Acceptance {
     }
 
     /// Returns the triggers that any entry lists for `name`.
-    fn triggers_of(&self, name: &str) -> Triggers {
+    pub(super) fn triggers_of(&self, name: &str) -> Triggers {
         let lists = self
             .0
             .iter()

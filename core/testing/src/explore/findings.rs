@@ -23,6 +23,8 @@ pub struct Exploration {
     mixed_runs: usize,
     /// The number of plans that a limit left out.
     pub(super) untried: usize,
+    /// Whether it is a replay, or leaves out kinds of disturbance.
+    is_restricted: bool,
     pub(super) findings: Vec<Finding>,
     accepted: Vec<Finding>,
     /// The accepted names that no finding has.
@@ -132,6 +134,8 @@ impl Exploration {
             runs: 0,
             mixed_runs: 0,
             untried: 0,
+            is_restricted: explorer.replayed.is_some()
+                || !Disturbance::ALL.iter().all(|kind| explorer.uses(*kind)),
             findings: vec![],
             accepted: vec![],
             unmet: explorer.accepted.single_entries(),
@@ -194,14 +198,27 @@ impl Exploration {
 
     /// Adds the advice on accepting each finding, which needs the triggers of all its runs.
     pub(super) fn suggest_entries(&mut self, explorer: &Explorer) {
+        let is_partial = self.is_partial();
         for finding in &mut self.findings {
-            finding.accept_hint = Some(explorer.hint(Hint::Accept(&finding.entry())));
+            let mut hint = explorer.hint(Hint::Accept(&finding.entry()));
+            if !explorer.accepted.triggers_of(finding.name()).is_empty() {
+                hint += " The name is accepted only after other triggers, so this may be a second \
+                    bug. Entries add up.";
+            }
+            if is_partial && !finding.triggers.is_empty() {
+                hint += " A whole search may find more triggers to list after the `@`.";
+            }
+            finding.accept_hint = Some(hint);
         }
         for finding in &self.accepted {
             if explorer.accepted.0.contains(finding.name()) && !finding.triggers.is_empty() {
                 self.narrower_entries.push(finding.entry());
             }
         }
+    }
+
+    fn is_partial(&self) -> bool {
+        self.untried > 0 || self.is_restricted
     }
 
     fn mark_met(&mut self, name: &str, triggers: &Triggers) {
@@ -244,7 +261,7 @@ impl Exploration {
             "\nignored, since undisturbed runs differ in them",
             &self.varying_fields,
         )?;
-        let unused = if self.untried > 0 {
+        let unused = if self.is_partial() {
             "\nrights that no run used, though a run that was left out may need them"
         } else {
             "\nrights that no run used"

@@ -121,7 +121,8 @@ impl Grants {
                     rule: rule.clone(),
                     process: process.clone(),
                     namespace: namespace.map(str::to_owned),
-                    is_used: false,
+                    // Only admission checks this right, for an owner reference that blocks deletion.
+                    is_used: target.ends_with("/finalizers") && rule.verbs == ["update"],
                 }));
             }
         }

@@ -5,6 +5,7 @@ use super::{
     junit::Status,
     program::Mode,
     scenario::Scenario,
+    settings::FILE_NAMES,
 };
 use crate::{
     logging::{PROGRESS_TARGET, is_structured},
@@ -16,6 +17,7 @@ use luthier::{
     testing::{Exploration, Explorer, Finding, Progress},
 };
 use std::{
+    path::Path,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -175,6 +177,23 @@ pub(super) fn head(scenario: &Scenario, program: &str, mode: &Mode) -> Vec<(&'st
         ));
     }
     lines
+}
+
+/// Names the settings of the parent folder, if the command line names the scenario itself.
+pub(super) fn unread_settings(scenario: &Scenario, argument: &Path) -> Option<String> {
+    let parent = scenario
+        .folder
+        .parent()
+        .filter(|_| scenario.folder == argument)?;
+    let file = FILE_NAMES
+        .iter()
+        .map(|name| parent.join(name))
+        .find(|it| it.is_file())?;
+    Some(format!(
+        "{} is not read; to use it, name its folder and add `--test {}`",
+        file.display(),
+        scenario.folder.file_name()?.display()
+    ))
 }
 
 /// Returns the end of the report for a scenario that ran only undisturbed.

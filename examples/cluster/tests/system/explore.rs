@@ -145,8 +145,11 @@ fn scenario_that_fails_undisturbed_exits_with_2_and_names_line_field_and_timeout
          { apiVersion: v1, kind: Namespace, metadata: { name: default }, status: { phase: Gone } }",
     );
 
+    checkout.file("luthier.yaml", "nodes: 0");
+
     let output = checkout.run(2, &format!("luthier explore wrong --nodes 0 -- {CORRECT}"));
 
+    assert_has(&output, "luthier.yaml is not read");
     assert_has(&output, "an administrator");
     assert_has(&output, "timed out after 3s");
     assert_has(

@@ -92,6 +92,7 @@ fn name_with_triggers_does_not_accept_the_same_damage_after_another_request() {
     let report = explorer.try_run().unwrap();
 
     assert_eq!(report.accepted().len(), 1, "{report}");
+    assert_reports(&report, &["may be a second bug", "may find more triggers"]);
     assert_reports(&report, &["findings: 1,", first, &format!("{second:?}")]);
 
     let report = explorer
