@@ -22,6 +22,7 @@ use crate::{
     requests::MOCK_GROUP,
 };
 use luthier_env::Rng;
+use serde_json::Value;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The words of a longer text are followed by its hash.
@@ -53,6 +54,8 @@ pub(super) struct Namer {
     /// The kind and role of each object that processes create, in the order of creation.
     children: Vec<(String, String)>,
     owner_kinds: Vec<String>,
+    /// The items of the lists in the owners' specs, which one loop handles.
+    list_items: Vec<String>,
     creations: Vec<Creation>,
     observed: Arc<Observations>,
     /// The requests that end in failure even without a disturbance.
@@ -112,6 +115,10 @@ impl Namer {
                 .map(|child| (child.kind().to_owned(), role(child.fixed_name(), &names)))
                 .collect(),
             owner_kinds: owners.iter().map(|owner| owner.kind().to_owned()).collect(),
+            list_items: owners
+                .iter()
+                .flat_map(|owner| list_items(&owner.latest["spec"]))
+                .collect(),
             owners: names,
         }
     }
@@ -141,7 +148,7 @@ impl Namer {
         let is_like_fault = kind.is_fault() || obstacle.is_some();
         // One mistake in the handling of updates shows in whichever field was changed.
         let role = if is_like_fault {
-            role(chief.name(), &self.owners)
+            without_items(&role(chief.name(), &self.owners), &self.list_items)
         } else {
             String::new()
         };
@@ -250,7 +257,7 @@ impl Namer {
                 "{} {} {} {status}",
                 info.verb,
                 info.resource,
-                self.role_in(&info.name)
+                without_items(&self.role_in(&info.name), &self.list_items)
             ))
         });
         obstacles.min()
@@ -354,7 +361,11 @@ impl Namer {
         firsts.retain(|&it| seen.insert((&it.resource, &it.role)));
         let reached = firsts.iter().rposition(|it| !is_lost(it))?;
         let skipped = firsts[..reached].iter().rfind(|it| is_lost(it))?;
-        Some(format!(" {} {}", skipped.resource, skipped.role))
+        Some(format!(
+            " {} {}",
+            skipped.resource,
+            without_items(&skipped.role, &self.list_items)
+        ))
     }
 }
 
@@ -380,6 +391,36 @@ fn is_reconcile_step(request: &TracedRequest) -> bool {
         request.is_event || request.info.resource == "leases" || request.status.is_none();
     let is_change = has_effect(request) && request.info.subresource != "status";
     !is_routine && (is_change || !request.is_success())
+}
+
+/// Returns the words of the strings and names in each list of `spec` that has several items.
+fn list_items(spec: &Value) -> Vec<String> {
+    match spec {
+        Value::Object(fields) => fields.values().flat_map(list_items).collect(),
+        Value::Array(items) if items.len() > 1 => {
+            let names = items
+                .iter()
+                .filter_map(|it| it.as_str().or(it["name"].as_str()));
+            names.map(|name| role(name, &[])).collect()
+        }
+        _ => vec![],
+    }
+}
+
+/// Replaces the longest of `items` that `role` contains by the word `item`.
+fn without_items(role: &str, items: &[String]) -> String {
+    let padded = format!(" {role} ");
+    let items = items
+        .iter()
+        .filter(|it| !it.is_empty())
+        .map(|it| format!(" {it} "));
+    match items
+        .filter(|it| padded.contains(it.as_str()))
+        .max_by_key(String::len)
+    {
+        Some(item) => padded.replacen(&item, " item ", 1).trim().to_owned(),
+        None => role.to_owned(),
+    }
 }
 
 fn creations(trace: &Trace, owners: &[String]) -> Vec<Creation> {

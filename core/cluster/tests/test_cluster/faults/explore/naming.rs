@@ -3,6 +3,7 @@
 use super::{
     actors::{Page, page},
     api_only, assert_reports, names,
+    operator::Site,
 };
 use crate::fixtures::config_map;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -196,4 +197,29 @@ fn clean_up_that_is_stuck_on_a_404_has_one_name_after_a_fault_and_an_early_delet
             name_after(&[deletion, "op: crash before write 2"])
         );
     }
+}
+
+#[test]
+fn children_of_the_items_of_one_list_share_a_name_and_another_child_has_its_own() {
+    let explorer = api_only().explore(async |c| {
+        c.install::<Site>().await?;
+        let spec = json!({ "image": "web", "port": 80, "tier": "Free", "hosts": ["dev", "prod"] });
+        c.apply_object(&Site::new("shop", serde_json::from_value(spec)?))
+            .await?;
+        c.process("op", Identity::admin(), |client| async move {
+            drop(
+                Api::<Site>::default_namespaced(client.clone())
+                    .get("shop")
+                    .await,
+            );
+            operate(client, &[&["shop-dev"], &["shop-prod"], &["shop"]]).await;
+        });
+        Ok(())
+    });
+    let explorer = explorer.with_disturbances([Disturbance::FailedRequest]);
+    let report = explorer.with_max_runs(3).try_run().unwrap();
+    assert_eq!(
+        names(&report),
+        ["retry-configmap-item-missing", "retry-configmap-missing"]
+    );
 }
