@@ -260,3 +260,8 @@ struct TraitsGuide;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/sdk/embedding.md")]
 struct EmbeddingGuide;
+
+/// Runs the example of the guide to extending the API server as a doctest.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/api-server.md")]
+struct ApiServerGuide;

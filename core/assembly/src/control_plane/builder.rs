@@ -116,6 +116,9 @@ impl Builder {
 
     /// Customizes the API server, such as its API groups, address ranges and authentication.
     ///
+    /// `configure` gets the API server's own builder, [`luthier_apiserver::Builder`]. Its methods
+    /// add kinds, authenticators and authorizers: see [`luthier_apiserver::extend`].
+    ///
     /// Calls add up, and run in order, after the control plane has applied its own settings.
     pub fn with_api(
         mut self,
