@@ -23,7 +23,10 @@ use std::{collections::BTreeSet, sync::Arc};
 ///     cluster.set_node(NodeInfo::new(name).with_allocatable(Resources::new(cpu, 0)))
 /// });
 /// let bin_packing = NodeResourcesFit::new(ScoringStrategy::MostAllocated, [("cpu".into(), 1)]);
-/// let mut scheduler = Framework::default().score(bin_packing, 1);
+/// // A score only ranks nodes. The filter rejects those that are full.
+/// let mut scheduler = Framework::default()
+///     .filter(NodeResourcesFit::default())
+///     .score(bin_packing, 1);
 /// let pod = PodInfo::new("web").with_requests(Resources::new(500, 0));
 /// assert_eq!(scheduler.schedule(&[pod.into()], &cluster), Decision::Bind(small));
 /// ```
