@@ -437,11 +437,16 @@ impl Settings {
 }
 
 fn mismatch(setting: Setting, option: Message, old: &str, new: &str) -> Error {
+    let caveat = if setting == Setting::Network {
+        ". That change resets the other network settings, unless you give them again"
+    } else {
+        ""
+    };
     Error::conflict(
         setting,
         message!(
             "{option} is {new}, but the cluster has recorded {old}. {REMOVE_SETTING}, or add {} \
-             to change the setting and then restart the other servers",
+             to change the setting and then restart the other servers{caveat}",
             setting.change()
         ),
     )

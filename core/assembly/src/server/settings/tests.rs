@@ -171,6 +171,8 @@ async fn network_setting_is_kept_until_the_network_settings_are_replaced() {
         let refusal = start(flags).await.unwrap_err();
         assert!(refusal.contains("(Setting::Network)"), "{refusal}");
     }
+    let refusal = start("--load-balancer-pool 192.0.2.16/28").await;
+    assert!(refusal.unwrap_err().contains("resets the other network"));
     let disabled = start("--disable servicelb --change-setting network").await;
     assert_eq!(
         disabled.unwrap(),
