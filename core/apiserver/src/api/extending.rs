@@ -29,7 +29,8 @@ pub(super) struct Additions {
 }
 
 impl Builder {
-    /// Adds a source of identities, which is asked after the built-in ones.
+    /// Adds a source of identities, which is asked after certificates and the cluster's own tokens,
+    /// and before OIDC and the webhook.
     pub fn add_authenticator(mut self, authenticator: impl Authenticator) -> Self {
         self.additions.authenticators.push(Arc::new(authenticator));
         self
