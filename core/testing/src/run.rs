@@ -336,7 +336,7 @@ impl History {
         let requests = cluster.requests();
         let failed = requests.iter().filter(|request| request.error.is_some());
         Self {
-            log: cluster.shared().log.last(REPORTED_LOG_LINES),
+            log: cluster.shared().log.last_folded(REPORTED_LOG_LINES),
             unfired: cluster.faults().traffic().unfired(),
             events: (cluster.recent_events(REPORTED_LINES).now_or_never()).unwrap_or_default(),
             refusals: cluster.refusals(),

@@ -18,6 +18,8 @@ use tracing::{
 };
 
 const MAX_LINES: usize = 10_000;
+/// A report shows a line this many times in a row.
+const MAX_REPEATS: usize = 2;
 const ESCAPE: char = '\x1b';
 const BELL: char = '\x07';
 
@@ -61,6 +63,21 @@ impl Log {
         let lines = lock(&self.lines);
         let latest = lines.range(lines.len().saturating_sub(count)..);
         latest.cloned().collect()
+    }
+
+    /// Returns the latest `count` lines, with one for each series that differs only in its times.
+    pub(crate) fn last_folded(&self, count: usize) -> Vec<String> {
+        let lines = self.last(count);
+        let mut folded = vec![];
+        for series in lines.chunk_by(|a, b| a.split(' ').skip(1).eq(b.split(' ').skip(1))) {
+            match series {
+                [.., last] if series.len() > MAX_REPEATS => {
+                    folded.push(format!("{last} ({} times)", series.len()))
+                }
+                _ => folded.extend_from_slice(series),
+            }
+        }
+        folded
     }
 
     pub(super) fn push(&self, source: &str, text: &str) {

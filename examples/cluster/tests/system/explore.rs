@@ -190,7 +190,7 @@ fn program_that_ends_at_once_exits_with_2_and_shows_its_output() {
 
     assert_has(&output, "keeps ending before its first request");
     assert_has(&output, "42 flags");
-    assert!(output.matches("42 flags").count() <= 3, "{output}");
+    assert!(output.matches("42 flags").count() <= 2, "{output}");
     assert_has(&checkout.read("log"), "42 flags");
 }
 

@@ -68,7 +68,7 @@ fn replay(reaction: Reaction, steps: &[&str]) -> Exploration {
         .with_tolerated_refusals()
         .replay(steps.to_vec())
         .try_run()
-        .unwrap()
+        .expect("the steps should take place")
 }
 
 #[test]
