@@ -6,6 +6,7 @@
 mod api;
 mod certificates;
 mod document;
+mod generations;
 mod hints;
 mod hosts;
 #[cfg(test)]

@@ -59,6 +59,10 @@ pub(crate) struct Reference<'a, T> {
 }
 
 impl Offsets {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.revisions == 0 && self.write_delay.is_zero() && self.first_generations.is_empty()
+    }
+
     pub(crate) async fn skip_revisions(&self, store: &dyn Store) -> Result {
         for _ in 0..self.revisions / 2 {
             store.put(SCRATCH_KEY, "").await?;

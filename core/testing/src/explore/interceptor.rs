@@ -122,10 +122,12 @@ struct Outgoing {
 
 impl TestCluster {
     /// Returns whether this is one of the disturbed runs of a [search](crate::Builder::explore).
-    /// A scenario can use it to keep a deadline or a count of requests to the undisturbed ones.
+    /// A scenario can use it to keep a deadline, a generation or a count of requests to the
+    /// undisturbed ones. A run in which the search shifts counters or delays writes is disturbed.
     pub fn is_disturbed(&self) -> bool {
         let interceptor = self.faults().traffic().interceptor();
-        interceptor.is_some_and(|interceptor| !interceptor.plan.is_empty())
+        let has_offsets = !self.shared().plan.offsets.is_empty();
+        interceptor.is_some_and(|interceptor| has_offsets || !interceptor.plan.is_empty())
     }
 }
 

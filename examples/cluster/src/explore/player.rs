@@ -5,6 +5,7 @@
 use super::{
     api::{Api, Attempt, Obstacle},
     certificates,
+    generations::shifted_to,
     matching::mismatch,
     object::{Object, group_of},
     operator::Operator,
@@ -231,13 +232,14 @@ impl Player<'_> {
                 .await
                 .map_err(|it| it.about(pattern)),
             Goal::Asserted(step) => {
+                let is_disturbed = self.cluster.is_disturbed();
                 for pattern in &step.assert {
-                    check_match(api, pattern)
+                    check_match(api, pattern, is_disturbed)
                         .await
                         .map_err(|it| it.about(pattern))?;
                 }
                 for pattern in &step.errors {
-                    check_no_match(api, pattern)
+                    check_no_match(api, pattern, is_disturbed)
                         .await
                         .map_err(|it| it.about(pattern))?;
                 }
@@ -263,9 +265,15 @@ async fn check_gone(api: &mut Api, pattern: &Object) -> Attempt {
     }))
 }
 
-async fn check_match(api: &mut Api, pattern: &Object) -> Attempt {
+async fn check_match(api: &mut Api, pattern: &Object, is_disturbed: bool) -> Attempt {
     let found = api.find(pattern).await?;
-    let mismatches = found.iter().map(|object| mismatch(&pattern.value, object));
+    let mismatches = found.iter().map(|object| {
+        let literal = mismatch(&pattern.value, object)?;
+        match shifted_to(&pattern.value, object) {
+            Some(shifted) if is_disturbed => mismatch(&shifted, object),
+            _ => Some(literal),
+        }
+    });
     let Some(mismatches) = mismatches.collect::<Option<Vec<_>>>() else {
         return Ok(());
     };
@@ -276,8 +284,12 @@ async fn check_match(api: &mut Api, pattern: &Object) -> Attempt {
     }))
 }
 
-async fn check_no_match(api: &mut Api, pattern: &Object) -> Attempt {
-    let found = api.find(pattern).await?;
+async fn check_no_match(api: &mut Api, pattern: &Object, is_disturbed: bool) -> Attempt {
+    let mut found = api.find(pattern).await?;
+    if is_disturbed {
+        // A disturbance may lead to any generation.
+        found.retain(|object| shifted_to(&pattern.value, object).is_none());
+    }
     match found
         .iter()
         .find(|object| mismatch(&pattern.value, object).is_none())

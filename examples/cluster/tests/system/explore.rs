@@ -125,6 +125,27 @@ fn correct_operator_passes_with_the_settings_of_the_manual() {
 }
 
 #[test]
+fn asserted_generation_is_exact_only_in_an_undisturbed_run() {
+    let checkout = Checkout::new();
+    checkout.run(0, "cp -r examples/custom-controller copy");
+    let generation = |number: u32| {
+        format!(
+            "{{ apiVersion: example.luthier.dev/v1, kind: WebApp, \
+             metadata: {{ name: shop, generation: {number} }} }}"
+        )
+    };
+    let limits = "--disturbances spec-change --max-runs 1";
+    let search = format!("luthier explore copy/scenario {limits} -- {CORRECT}");
+
+    checkout.file("copy/scenario/00-assert-generation.yaml", &generation(1));
+    checkout.file("copy/scenario/00-errors.yaml", &generation(2));
+    assert_has(&checkout.run(0, &search), "findings: 0");
+
+    checkout.file("copy/scenario/00-assert-generation.yaml", &generation(3));
+    assert_has(&checkout.run(2, &search), "generation is 1, expected 3");
+}
+
+#[test]
 fn program_gets_the_inputs_of_its_deployment_canned_replies_and_calls_of_its_webhook() {
     require::program("python3");
     let probe = "examples/cluster/tests/system/explore/probe";

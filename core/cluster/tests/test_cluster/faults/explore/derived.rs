@@ -51,6 +51,10 @@ fn hashes_of_metadata_are_ignored_unless_that_of_an_unchanged_generation_differs
         c.install::<Page>().await?;
         c.apply_object(&page("open")).await?;
         c.process_with_env("op", Identity::admin(), store_hashes);
+        if !c.is_disturbed() {
+            let page = c.api::<Page>().get("shop").await?;
+            assert_eq!(page.metadata.generation, Some(1));
+        }
         Ok(())
     });
 
