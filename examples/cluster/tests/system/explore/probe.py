@@ -30,6 +30,12 @@ def converse():
         return connection.makefile().read()
 
 
+def describe_kubeconfig():
+    """Node.js needs the flag for plain HTTP, and client-go rejects it beside a CA with HTTPS."""
+    cluster = json.loads(Path(os.environ["KUBECONFIG"]).read_text())["clusters"][0]["cluster"]
+    return f"{cluster['server'].split(':')[0]} {cluster['insecure-skip-tls-verify']}"
+
+
 def publish(data):
     namespace = (ACCOUNT / "namespace").read_text()
     name = os.environ["REPORT"]
@@ -73,6 +79,7 @@ publish(
         "https": fetch(urllib.request.Request("https://cloud.test/v1/zones", b"name=a")),
         "unmatched": fetch("https://cloud.test/v2"),
         "tcp": converse(),
+        "kubeconfig": describe_kubeconfig(),
     }
 )
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

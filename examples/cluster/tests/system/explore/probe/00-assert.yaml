@@ -4,6 +4,7 @@ metadata: { name: first, namespace: ops }
 data:
   args: run red ops@node-1 s3 flag $(TOKEN) $(UNSET)
   file: red
+  kubeconfig: http True
   http: '200 {"zones":[]}'
   https: 201 created
   unmatched: "501"
