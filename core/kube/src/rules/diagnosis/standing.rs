@@ -3,6 +3,7 @@
 //! These rules read only an object's status, `spec.replicas`, and the times of its creation and
 //! deletion. The console's lists decode no more.
 
+use crate::VersionedField;
 use k8s_openapi::{
     api::{
         apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet},
@@ -154,7 +155,7 @@ impl Judged for Deployment {
     fn standing(&self, _: Timestamp) -> Standing {
         const STALLED: &str = "ProgressDeadlineExceeded";
         let status = self.status.as_ref();
-        let desired = self.spec.as_ref().and_then(|spec| spec.replicas);
+        let desired = self.spec.optional().and_then(|spec| spec.replicas);
         let standing = Standing::of_replicas(status.and_then(|s| s.ready_replicas), desired);
 
         // The pods of the old revision stay ready while a rollout is stuck.
@@ -172,14 +173,14 @@ impl Judged for Deployment {
 impl Judged for StatefulSet {
     fn standing(&self, _: Timestamp) -> Standing {
         let ready = self.status.as_ref().and_then(|s| s.ready_replicas);
-        Standing::of_replicas(ready, self.spec.as_ref().and_then(|spec| spec.replicas))
+        Standing::of_replicas(ready, self.spec.optional().and_then(|spec| spec.replicas))
     }
 }
 
 impl Judged for ReplicaSet {
     fn standing(&self, _: Timestamp) -> Standing {
         let ready = self.status.as_ref().and_then(|s| s.ready_replicas);
-        Standing::of_replicas(ready, self.spec.as_ref().and_then(|spec| spec.replicas))
+        Standing::of_replicas(ready, self.spec.optional().and_then(|spec| spec.replicas))
     }
 }
 
