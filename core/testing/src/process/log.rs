@@ -72,7 +72,7 @@ impl Log {
         for series in lines.chunk_by(|a, b| a.split(' ').skip(1).eq(b.split(' ').skip(1))) {
             match series {
                 [.., last] if series.len() > MAX_REPEATS => {
-                    folded.push(format!("{last} ({} times)", series.len()))
+                    folded.push(format!("{last} ({} times)", series.len()));
                 }
                 _ => folded.extend_from_slice(series),
             }
