@@ -1,6 +1,6 @@
 use super::{
     WRITE_TIMEOUT,
-    cluster::{self, ANNOUNCER_ANNOTATION, Cluster, Host},
+    cluster::{self, ANNOUNCER_ANNOTATION, Cluster, Host, SELECTS_ANNOTATION},
     status::{self, Origin},
 };
 use ipnet::IpNet;
@@ -79,14 +79,16 @@ impl Announcements {
         Ok(Next::After(REFRESH_INTERVAL))
     }
 
-    /// Sets or removes the annotation of this Node.
+    /// Sets or removes the annotations of this Node.
     async fn mark(&self, cx: &Ctx) -> Result<(), Error> {
         let wanted = self.announcer.is_some();
         let node = self.cluster.nodes.get(&ObjectKey::new("", &self.node));
-        if node.is_none_or(|node| Host::of(&node).announces == wanted) {
+        let host = node.map(|node| Host::of(&node));
+        if host.is_none_or(|host| host.announces == wanted && host.selects == wanted) {
             return Ok(());
         }
-        let annotations = json!({ ANNOUNCER_ANNOTATION: wanted.then_some("true") });
+        let value = wanted.then_some("true");
+        let annotations = json!({ ANNOUNCER_ANNOTATION: value, SELECTS_ANNOTATION: value });
         let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
         let api = Api::<Node>::all(self.informers.client().clone());
         let params = PatchParams::default();
@@ -144,6 +146,9 @@ pub(super) fn elect(
         .iter()
         .filter(|h| h.announces && h.addresses.iter().any(on_link));
     let neighbors = Vec::from_iter(neighbors);
+    // All must elect by one rule, or an address would have two announcers or none.
+    let ignores_labels = neighbors.iter().any(|host| host.eligible && !host.selects);
+
     let mut won = BTreeSet::new();
     for service in services {
         let selection = cluster::selection(service, &hosts);
@@ -151,7 +156,8 @@ pub(super) fn elect(
             let family = IpFamily::of(address);
             let able = neighbors.iter().copied();
             let able = able
-                .filter(|host| host.address(family).is_some() && selection.admits(&host.labels));
+                .filter(|host| host.address(family).is_some())
+                .filter(|host| ignores_labels || selection.admits(&host.labels));
             let candidates = slices.receivers(service, family, able).into_iter();
             let winner = candidates.max_by_key(|host| weight(host, address));
             let is_a_nodes = hosts.iter().any(|host| host.addresses.contains(&address));

@@ -15,6 +15,9 @@ use luthier_kube::{Informers, ObjectKey, Objects, SelectExt, TrimmedPod, key_of}
 use luthier_net::{IpFamily, Protocol};
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
+/// The annotation of an announcer whose elections follow k3s's labels. Those of 0.1.1 do not.
+pub(super) const SELECTS_ANNOTATION: &str = "luthier.dev/announces-by-labels";
+
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
@@ -158,10 +161,12 @@ pub(super) struct Host {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) kubelet_port: Option<u16>,
     pub(super) announces: bool,
+    /// Whether it has [`SELECTS_ANNOTATION`].
+    pub(super) selects: bool,
     pub(super) labels: NodeLabels,
     pub(super) excluded: bool,
     /// Whether it is ready, not being deleted, and not excluded by its label.
-    eligible: bool,
+    pub(super) eligible: bool,
 }
 
 impl Host {
@@ -178,6 +183,7 @@ impl Host {
             addresses: internal.filter_map(|a| a.address.parse().ok()).collect(),
             kubelet_port: kubelet.and_then(|endpoint| port_number(endpoint.port)),
             announces: (meta.annotations.iter()).any(|all| all.contains_key(ANNOUNCER_ANNOTATION)),
+            selects: (meta.annotations.iter()).any(|all| all.contains_key(SELECTS_ANNOTATION)),
             labels: NodeLabels::of(node),
             excluded,
             eligible: ready && !excluded && meta.deletion_timestamp.is_none(),

@@ -47,7 +47,9 @@ impl Harness {
 
     fn node(&self, n: u8, ready: &str) {
         let addresses = [format!("192.0.2.{n}"), format!("2001:db8::{n}")];
-        let annotations = json!({ cluster::ANNOUNCER_ANNOTATION: "true" });
+        let annotations = json!({
+            cluster::ANNOUNCER_ANNOTATION: "true", cluster::SELECTS_ANNOTATION: "true",
+        });
         let node = json!({
             "metadata": { "name": format!("n{n}"), "annotations": annotations },
             "status": {

@@ -121,3 +121,24 @@ async fn pool_address_is_announced_by_a_selected_node_or_refused() {
         assert_eq!(["n1", "n2", "n3"].map(share), shares);
     }
 }
+
+#[tokio::test]
+async fn election_ignores_the_labels_while_an_announcer_does() {
+    let shares = |harness: &Harness, pool: &str| {
+        harness.service_in("web", pool);
+        harness.settle();
+        ["n1", "n2", "n3"].map(|node| harness.announced_by(node, "192.0.2.0/24").len())
+    };
+    let unlabelled = Harness::new("192.0.2.240");
+    unlabelled.node(3, "True");
+    let expected = shares(&unlabelled, "one");
+
+    let mixed = Harness::with_node_pools("192.0.2.240");
+    let mut older = Node::clone(&mixed.nodes.get(&ObjectKey::new("", "n1")).unwrap());
+    older.annotations_mut().remove(cluster::SELECTS_ANNOTATION);
+    mixed.nodes.put(key_of(&older), older);
+
+    assert_eq!(expected.iter().sum::<usize>(), 1);
+    assert_eq!(shares(&mixed, "one"), expected);
+    assert_eq!(shares(&mixed, "two"), expected);
+}
