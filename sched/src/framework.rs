@@ -106,6 +106,7 @@ impl Framework {
         }
         let plugin = self.activity.trace(plugin.name(), plugin);
         self.filters.push(Box::new(plugin));
+        self.forget_results();
         self
     }
 
@@ -116,7 +117,45 @@ impl Framework {
         }
         let plugin = self.activity.trace(plugin.name(), plugin);
         self.scores.push((Box::new(plugin), weight));
+        self.forget_results();
         self
+    }
+
+    /// Adds a score plugin in place of any that have the same [name](ScorePlugin::name). A weight
+    /// of 0 turns that score off.
+    ///
+    /// This scheduler fills one node before it uses the next, and is otherwise the default one:
+    ///
+    /// ```
+    /// use luthier_sched::{plugins::*, *};
+    ///
+    /// let mut cluster = Snapshot::default();
+    /// let [small, large] = [("small", 1_000), ("large", 8_000)].map(|(name, size)| {
+    ///     cluster.set_node(NodeInfo::new(name).with_allocatable(Resources::new(size, size << 20)))
+    /// });
+    /// let pod = [PodInfo::new("web").with_requests(Resources::new(500, 500 << 20)).into()];
+    ///
+    /// let mut spreading = plugins::kubernetes();
+    /// assert_eq!(spreading.schedule(&pod, &cluster), Decision::Bind(large));
+    ///
+    /// let fullest = NodeResourcesFit::new(ScoringStrategy::MostAllocated, [("cpu".into(), 1)]);
+    /// let mut packing = spreading.replace_score(fullest, 1);
+    /// assert_eq!(packing.schedule(&pod, &cluster), Decision::Bind(small));
+    /// ```
+    pub fn replace_score(mut self, plugin: impl ScorePlugin + 'static, weight: i64) -> Self {
+        self.scores.retain(|(old, _)| old.name() != plugin.name());
+        self.score(plugin, weight)
+    }
+
+    /// Drops the cached results, which hold only for the plugins that computed them.
+    fn forget_results(&mut self) {
+        if let Some(cache) = &mut self.equivalence_cache {
+            cache.clear();
+        }
+        if let Some(cache) = &mut self.candidate_cache {
+            cache.clear();
+        }
+        self.last_dry_run = None;
     }
 
     /// Limits scoring to `percent` of the nodes, but at least 100 nodes.
@@ -565,3 +604,6 @@ impl Scheduler for Framework {
         self.explain_nodes(pod, cluster)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -26,6 +26,10 @@ pub(super) struct CachedCandidates {
 }
 
 impl CandidateCache {
+    pub(super) fn clear(&mut self) {
+        self.entries = Lru::default();
+    }
+
     /// Takes the entry for pods like `pod`, without the results that changes have invalidated.
     pub(super) fn take_refreshed(&mut self, pod: &PodInfo, cluster: &Snapshot) -> CachedCandidates {
         let same = |t: &CachedCandidates| {

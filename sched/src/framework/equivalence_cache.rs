@@ -70,6 +70,10 @@ impl Plugins<'_> {
 }
 
 impl EquivalenceCache {
+    pub(super) fn clear(&mut self) {
+        self.entries = Lru::default();
+    }
+
     /// Takes the entry for pods equivalent to `pod` and brings it up to date. Returns `None` if
     /// this is the first such pod, or if PreFilter rejects it.
     pub(super) fn take_refreshed(
