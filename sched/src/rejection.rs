@@ -1,6 +1,6 @@
 //! The reasons for which a pod is unschedulable.
 
-use crate::{NodeSet, PodInfo, Snapshot};
+use crate::{NodeId, NodeSet, PodInfo, Snapshot};
 use std::{borrow::Cow, collections::BTreeMap, fmt};
 
 /// The reason for which a plugin rejects a node.
@@ -122,6 +122,11 @@ impl Rejection {
     pub fn reasons(&self) -> impl Iterator<Item = (&'static str, &Reason, usize)> {
         let each = self.rejections.iter();
         each.map(|r| (r.plugin, &r.reason, r.nodes.len()))
+    }
+
+    /// Returns whether any reason is recorded for `node`.
+    pub(crate) fn has_refused(&self, node: NodeId) -> bool {
+        self.rejections.iter().any(|r| r.nodes.contains(node))
     }
 
     /// Returns the nodes that were rejected for `reason`.

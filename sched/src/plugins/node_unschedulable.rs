@@ -12,6 +12,7 @@ pub struct NodeUnschedulable {
     taint: Taint,
 }
 
+const NAME: &str = "NodeUnschedulable";
 const REASON: Reason = Reason::fixed("node(s) were unschedulable", Resolution::None);
 
 impl NodeUnschedulable {
@@ -21,6 +22,25 @@ impl NodeUnschedulable {
         Self {
             taint: Taint::new(key, "", TaintEffect::NoSchedule),
         }
+    }
+
+    /// Returns `why` with this plugin's reason for each cordoned node that offers no pod slots.
+    ///
+    /// A fleet enforces a cordon under any scheduler by taking the slots away, and a scheduler
+    /// without this plugin then reports the node as full.
+    #[doc(hidden)]
+    pub fn explain_closed_nodes(mut why: Rejection, cluster: &Snapshot) -> Rejection {
+        let mut closed = NodeSet::default();
+        for node in cluster.unschedulable().iter() {
+            let info = cluster.info(node);
+            if why.has_refused(node) && info.is_some_and(|info| info.allocatable.pods == 0) {
+                closed.insert(node);
+            }
+        }
+
+        why.forget(&closed);
+        why.refuse(NAME, &REASON, &closed);
+        why
     }
 }
 
@@ -32,7 +52,7 @@ impl Default for NodeUnschedulable {
 
 impl FilterPlugin for NodeUnschedulable {
     fn name(&self) -> &'static str {
-        "NodeUnschedulable"
+        NAME
     }
 
     fn reads_annotations(&self) -> bool {

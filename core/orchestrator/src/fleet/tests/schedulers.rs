@@ -88,3 +88,18 @@ fn work_runs_behind_equal_work_that_is_refused_by_name() {
         m.within(12, m.running("last")).await;
     });
 }
+
+#[test]
+fn cordon_is_named_as_the_reason_under_a_scheduler_that_only_counts_room() {
+    model(1, async |mut m| {
+        m.roll_back(|server| server.with_scheduler(|| ByName)).await;
+        m.agent("a", 2);
+        m.run("first", |_| {}).await;
+        let cordon = m.client.set_availability("a", Availability::Cordoned);
+        cordon.await.unwrap();
+
+        m.create("second", |_| {}).await;
+        let reason = "0/1 nodes are available: 1 node(s) were unschedulable.";
+        m.expect_message("second", reason).await;
+    });
+}

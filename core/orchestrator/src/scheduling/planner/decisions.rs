@@ -6,7 +6,9 @@ use crate::{
     scheduling::{Fault, rooms::Use},
 };
 use luthier_env::MonotonicTime;
-use luthier_sched::{Decision, ExtenderResponse, PodInfo, PodUid, Rejection};
+use luthier_sched::{
+    Decision, ExtenderResponse, PodInfo, PodUid, Rejection, plugins::NodeUnschedulable,
+};
 use std::sync::Arc;
 
 /// The victims of one write, which must fit a transaction of etcd: 128 operations and 1.5 MiB.
@@ -68,6 +70,7 @@ impl<W: Workload> Planner<W> {
                 let cluster = &self.rooms.cluster;
                 if self.backlog.refused(now, &pod.uid, &why, false, cluster) || had_claim {
                     plan.refused.push(pod.uid.0.to_string());
+                    let why = NodeUnschedulable::explain_closed_nodes(why, cluster);
                     plan.writes.extend(self.explain(&pod.uid, &why.to_string()));
                 }
                 self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
