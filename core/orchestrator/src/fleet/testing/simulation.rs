@@ -188,6 +188,46 @@ impl<W: Spec> Simulation<W> {
     /// outlives a crash of the agent, such as a simulated runtime. The function that it returns makes
     /// the driver for each process of the agent. A power cut kills the tasks of the [`Env`], and ends
     /// all runs.
+    ///
+    /// ```
+    /// use luthier_env::Env;
+    /// use luthier_orchestrator::fleet::{
+    ///     Client, ContainerSpec, Containers, Machine, Spec, State, testing::Simulation,
+    /// };
+    /// use luthier_runtime::{ContainerConfig, NetworkOwner, Simulated};
+    /// use luthier_sched::{PodInfo, Resources};
+    ///
+    /// #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    /// struct Site {
+    ///     image: String,
+    /// }
+    ///
+    /// impl Spec for Site {
+    ///     fn describe(&self, pod: PodInfo) -> PodInfo {
+    ///         pod.with_requests(Resources::new(100, 0))
+    ///     }
+    /// }
+    ///
+    /// impl ContainerSpec for Site {
+    ///     fn container(&self) -> ContainerConfig {
+    ///         ContainerConfig::new("main", &self.image)
+    ///     }
+    /// }
+    ///
+    /// Simulation::new(async |client: Client<Site>, round, _| {
+    ///     let site = Site { image: "nginx".into() };
+    ///     client.create(&format!("site-{round}"), &site).await.unwrap();
+    /// })
+    /// .with_driver(|env: &Env| {
+    ///     // A restarted agent gets a new driver, and finds its containers in the same runtime.
+    ///     let runtime = Simulated::new(env.clone()).with_network(NetworkOwner::Host);
+    ///     move |_: &Machine| Containers::new(runtime.clone())
+    /// })
+    /// .with_check(async |client| {
+    ///     client.until("site-0", |work| matches!(work.state, State::Running(_))).await.unwrap();
+    /// })
+    /// .run([0]);
+    /// ```
     pub fn with_driver<D: Driver<W>, F: Fn(&Machine) -> D + 'static>(
         mut self,
         power_on: impl Fn(&Env) -> F + Send + Sync + 'static,
