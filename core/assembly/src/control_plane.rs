@@ -163,6 +163,9 @@ impl ControlPlane {
         #[cfg(feature = "server")]
         if let Some(served) = self.served {
             served.stop(&self.api).await;
+            drop(self.api);
+            drop(self.informers);
+            crate::heap::release_free_pages(&self.env).await;
         }
         debug!(tasks = ?self.env.stragglers(), "control plane stopped");
         combined

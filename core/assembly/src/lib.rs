@@ -36,6 +36,8 @@ mod election;
 mod error;
 #[cfg(all(feature = "api", feature = "scheduler"))]
 mod explanations;
+#[cfg(any(feature = "server", feature = "worker"))]
+mod heap;
 #[cfg(any(feature = "server", feature = "testing"))]
 mod https;
 #[cfg(feature = "client")]

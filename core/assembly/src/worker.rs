@@ -187,6 +187,7 @@ impl Worker {
         self.following.stop().await;
         self.plugins.stop().await;
         self.loops.stop().await;
+        crate::heap::release_free_pages(&self.env).await;
     }
 
     /// Stops the worker and its pods, and removes their containers, mounts and network from this
@@ -209,6 +210,7 @@ impl Worker {
         drop(self.paths);
         let purged = purge::purge(&self.env, &self.data, &self.runtimes).await;
         drop(self.claim);
+        crate::heap::release_free_pages(&self.env).await;
         purged.and(network).map_err(|e| e.with_op("shut down"))
     }
 
@@ -221,6 +223,7 @@ impl Worker {
         self.following.stop().await;
         self.plugins.stop().await;
         self.loops.stop().await;
+        crate::heap::release_free_pages(&self.env).await;
     }
 
     /// Does as [`terminate_pods`](Self::terminate_pods) for the pods that a stopped or killed worker

@@ -31,6 +31,17 @@ pub(crate) fn live_bytes() -> usize {
     ALLOCATOR.0.load(Relaxed)
 }
 
+/// Returns the anonymous memory of this process, including what the allocator has cached.
+#[cfg(target_env = "gnu")]
+pub(crate) fn resident_bytes() -> usize {
+    let status = std::fs::read_to_string("/proc/self/status").expect("procfs is mounted");
+    let mut words = status
+        .split_whitespace()
+        .skip_while(|word| *word != "RssAnon:");
+    let kib: Option<usize> = words.nth(1).and_then(|word| word.parse().ok());
+    kib.expect("the status has RssAnon") << 10
+}
+
 /// Keeps the other tests of this process from running meanwhile.
 pub(crate) fn exclusive() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());

@@ -42,6 +42,28 @@ fn stopped_server_and_worker_free_their_memory() -> Result {
     })
 }
 
+#[cfg(target_env = "gnu")]
+#[test]
+fn stop_returns_the_free_pages_between_live_blocks_to_the_system() -> Result {
+    const BLOCK_BYTES: usize = 16 << 10;
+    const FREED_BYTES: usize = 128 << 20;
+
+    let _turn = heap::exclusive();
+    let dir = tempfile::tempdir()?;
+    let runtime = tokio::runtime::Runtime::new()?;
+
+    // By itself, glibc returns only the free end of a heap.
+    let blocks = vec![vec![1_u8; BLOCK_BYTES]; FREED_BYTES / BLOCK_BYTES];
+    let _live: Vec<_> = blocks.into_iter().step_by(100).collect();
+    let before = heap::resident_bytes();
+
+    runtime.block_on(start_and_stop(&Env::real(), dir.path()))?;
+
+    let returned = before.saturating_sub(heap::resident_bytes());
+    assert!(returned > FREED_BYTES / 2, "{returned} bytes were returned");
+    Ok(())
+}
+
 async fn start_and_stop(env: &Env, dir: &Path) -> Result {
     let server = ControlPlane::builder(env.clone())
         .data_dir(dir)
