@@ -15,7 +15,7 @@ use crate::{
     process::{LINTS_DIR, is_root, root, succeed},
     release_checks, scripts, semver, tools,
 };
-use luthier_lab::FULL_RUN_VARIABLE;
+use luthier_lab::{FULL_RUN_VARIABLE, require};
 use report::{Report, run_command, skips, slowest};
 use selection::Selection;
 use std::{
@@ -79,10 +79,15 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         packages,
     };
     let report = thread::scope(|threads| run.steps(threads));
+    // A full disk fails builds and servers with errors that do not name it.
+    let disk = require::check_free_disk(&env::temp_dir());
     // It exists only if a test has run real containers.
     let _ = luthier_fstree::remove(&run.image_cache);
     let is_ci = env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str()));
-    report.summarize(is_ci)
+    report.summarize(is_ci).map_err(|failures| match disk {
+        Ok(()) => failures,
+        Err(why) => format!("{failures}\nxtask test: a possible cause: {why}"),
+    })
 }
 
 /// The settings of one run.

@@ -45,13 +45,25 @@ pub fn programs(names: &[&str]) {
 /// Panics if the disk is too full. Each wait for a pod would otherwise run into its time limit.
 #[track_caller]
 pub fn free_disk(dir: &Path) {
-    let disk = statvfs(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
-    assert!(
-        disk.blocks_available() * 100 >= disk.blocks() * EVICTION_THRESHOLD_PERCENT,
-        "this test needs {EVICTION_THRESHOLD_PERCENT} % of the disk of {} free, or its node \
-         evicts all pods: free some space, or set TMPDIR",
+    if let Err(why) = check_free_disk(dir) {
+        panic!("{why}");
+    }
+}
+
+/// Checks what [`free_disk`] requires.
+///
+/// # Errors
+/// Fails if the disk is too full, or cannot be measured.
+pub fn check_free_disk(dir: &Path) -> Result<(), String> {
+    let disk = statvfs(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+    if disk.blocks_available() * 100 >= disk.blocks() * EVICTION_THRESHOLD_PERCENT {
+        return Ok(());
+    }
+    Err(format!(
+        "the tests need {EVICTION_THRESHOLD_PERCENT} % of the disk of {} free, or their nodes \
+         evict all pods: free some space, or set TMPDIR",
         dir.display()
-    );
+    ))
 }
 
 /// Requires what the daemon of a container runtime needs, if it has one.
