@@ -3,8 +3,8 @@
 //! Generic code is compiled in each crate that instantiates it, and the decoder of a pod alone is
 //! several hundred kilobytes. At the optimization levels 0, 1, `s` and `z`, rustc reuses an
 //! instance that a dependency already holds. This table makes this crate that dependency: it
-//! instantiates the functions that `kube::Client` and the informers call. The workspace's profiles
-//! keep every crate with Kubernetes types at one of those levels.
+//! instantiates the functions that `kube::Client` and the informers call. The profiles `dev` and
+//! `release` keep every crate with Kubernetes types at one of those levels.
 
 use k8s_openapi::api::{
     apps::v1::{ReplicaSet, StatefulSet},

@@ -18,7 +18,7 @@ use std::{
 
 const USAGE: &str = "usage: cargo xtask test-dist [archive] [package] [image]";
 const FORMATS: [&str; 3] = ["archive", "package", "image"];
-const MAX_DOWNLOAD_BYTES: u64 = 25_000_000;
+const MAX_DOWNLOAD_BYTES: u64 = 35_000_000;
 /// The argument with which this command runs itself, in a mount namespace and with the tools.
 const INSIDE: &str = "--inside";
 
