@@ -4,14 +4,18 @@
 //! other threads, so a program that restarts its cluster would grow until each arena has held one.
 
 use luthier_env::Env;
+use std::time::Duration;
+
+/// The program's own tasks may fill the pool of blocking threads, and wait for the stop.
+const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Releases the free pages of glibc's heap. Another allocator's memory is not affected.
 pub(crate) async fn release_free_pages(env: &Env) {
-    if env.is_simulated() {
+    if env.is_simulated() || !cfg!(target_env = "gnu") {
         return;
     }
-    if let Err(error) = env.blocking(trim).await {
-        debug!("free memory was not released: {error}");
+    if env.timeout(MAX_WAIT, env.blocking(trim)).await.is_err() {
+        debug!("free memory will be released after the stop");
     }
 }
 
