@@ -122,7 +122,7 @@ impl Framework {
     }
 
     /// Adds a score plugin in place of any that have the same [name](ScorePlugin::name). A weight
-    /// of 0 turns that score off.
+    /// of 0 only removes them, unlike in kube-scheduler's configuration, where it stands for 1.
     ///
     /// This scheduler fills one node before it uses the next, and is otherwise the default one:
     ///
@@ -144,6 +144,10 @@ impl Framework {
     /// ```
     pub fn replace_score(mut self, plugin: impl ScorePlugin + 'static, weight: i64) -> Self {
         self.scores.retain(|(old, _)| old.name() != plugin.name());
+        if weight == 0 {
+            self.forget_results();
+            return self;
+        }
         self.score(plugin, weight)
     }
 

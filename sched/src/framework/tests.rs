@@ -1,8 +1,8 @@
-//! A framework whose plugins change after it has cached results.
+//! A framework whose plugins change.
 
 use crate::{
     Decision, Framework, NodeInfo, PodInfo, Resources, Scheduler, Snapshot,
-    plugins::{NodeResourcesFit, NodeUnschedulable, ScoringStrategy},
+    plugins::{ImageLocality, NodeResourcesFit, NodeUnschedulable, ScoringStrategy},
 };
 
 #[test]
@@ -29,4 +29,15 @@ fn plugins_that_change_after_decisions_apply_to_the_next_equal_pod() {
 
     framework = framework.filter(NodeUnschedulable::new());
     assert_chooses(&mut framework, large);
+}
+
+#[test]
+fn replacement_with_a_weight_of_zero_removes_only_that_score() {
+    let framework = Framework::default()
+        .score(NodeResourcesFit::default(), 1)
+        .score(ImageLocality, 1)
+        .replace_score(ImageLocality, 0);
+
+    let names = framework.scores.iter().map(|(plugin, _)| plugin.name());
+    assert_eq!(Vec::from_iter(names), ["NodeResourcesFit"]);
 }
