@@ -135,6 +135,10 @@ pub struct Journaled {
     failure: Arc<OnceLock<Error>>,
 }
 
+// The error is set once and then only read, so a panic cannot leave it half written.
+impl std::panic::UnwindSafe for Journaled {}
+impl std::panic::RefUnwindSafe for Journaled {}
+
 type QueuedCommand = (Command, oneshot::Sender<Result<ApplyResult>>);
 
 /// Maximum number of commands queued for the journal. Further submitters wait.

@@ -136,3 +136,9 @@ fn fuzz_journals() {
         })
     });
 }
+
+/// Programs may rely on these traits, which a field can take away.
+const _: () = {
+    const fn is_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+    is_unwind_safe::<Journaled>();
+};
