@@ -3,14 +3,17 @@
 //! By itself, cargo-semver-checks would build the dependencies of each crate in a folder of their
 //! own. So each side is documented once here, and the program only compares rustdoc's JSON.
 
+mod reexports;
+
 use crate::{
     Outcome, changes,
     process::{LINTS_DIR, capture, root, succeed},
     tools,
 };
+use reexports::Crates;
 use serde_json::Value;
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -22,6 +25,8 @@ const UNTAGGED_RELEASE: &str = "818664f";
 /// A published library on one side of the comparison.
 struct Library {
     package: String,
+    /// The name of its crate.
+    name: String,
     features: Vec<String>,
     /// Its description by rustdoc.
     json: PathBuf,
@@ -101,15 +106,26 @@ fn document(workspace: &Path, output: &Path) -> Result<Vec<Library>, String> {
     )?;
 
     // Cargo sees no HTML, and so writes these files anew for each side.
+    let mut crates = Crates::default();
+    for Library { name, .. } in &libraries {
+        let written = target.join(format!("doc/{name}.json"));
+        let description = take_json(&written).map_err(|e| format!("{}: {e}", written.display()))?;
+        crates.add(name, description)?;
+    }
+
     create_dir(output)?;
-    for Library { json, .. } in &libraries {
-        let written = target
-            .join("doc")
-            .join(json.file_name().unwrap_or_default());
-        let moved = fs::copy(&written, json).and_then(|_| fs::remove_file(&written));
-        moved.map_err(|e| format!("{}: {e}", written.display()))?;
+    for Library { name, json, .. } in &libraries {
+        let description = crates.describe(name)?.to_string();
+        fs::write(json, description).map_err(|e| format!("{}: {e}", json.display()))?;
     }
     Ok(libraries)
+}
+
+/// Reads and removes a file.
+fn take_json(path: &Path) -> io::Result<Value> {
+    let bytes = fs::read(path)?;
+    fs::remove_file(path)?;
+    Ok(serde_json::from_slice(&bytes)?)
 }
 
 fn compare(old: &Library, current: &[Library]) -> Outcome {
@@ -133,10 +149,12 @@ impl Library {
     fn of(package: &Value, output: &Path) -> Option<Self> {
         let mut targets = package["targets"].as_array()?.iter();
         let library = targets.find(|target| target["kind"][0] == "lib")?;
+        let name = library["name"].as_str()?;
         Some(Self {
+            name: name.to_owned(),
             package: package["name"].as_str()?.to_owned(),
             features: package["features"].as_object()?.keys().cloned().collect(),
-            json: output.join(format!("{}.json", library["name"].as_str()?)),
+            json: output.join(format!("{name}.json")),
         })
     }
 }
