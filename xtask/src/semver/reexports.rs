@@ -2,6 +2,9 @@
 //!
 //! cargo-semver-checks reads one crate at a time. It takes an item that has moved to another crate
 //! for a removed one, and does not notice when the re-export of such an item is removed.
+//!
+//! Only re-exports are followed. A trait that moves to the crate of its supertrait is reported as
+//! newly sealed, unless the supertrait is re-exported too.
 
 use serde_json::{Map, Value, json};
 use std::collections::{HashMap, HashSet};
