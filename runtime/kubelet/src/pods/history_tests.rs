@@ -25,8 +25,13 @@ use luthier_env::{Env, Rng, WallTime, lock};
 use luthier_lab::few_or_all;
 use serde_json::json;
 use std::{
+    iter,
     ops::Range,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    thread,
 };
 
 const QUICK_SEEDS: Range<u64> = 0..30;
@@ -191,7 +196,7 @@ fn outcome(world: &World) -> Vec<String> {
 }
 
 /// Checks the real state machine, and returns the number of histories.
-async fn assert_properties(seeds: Range<u64>, planner: Planner) -> usize {
+async fn assert_properties(seeds: impl IntoIterator<Item = u64>, planner: Planner) -> usize {
     let template = template();
     let mut histories = 0;
     let mut failed_pods = 0;
@@ -345,17 +350,41 @@ async fn machine_that_keeps_liveness_failures_only_in_memory_is_caught() {
     assert_found(faulty, "livenessProbe", Violation::RestartChangedOutcome).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn properties_hold_in_histories_of_further_pods() {
+#[test]
+fn properties_hold_in_histories_of_further_pods() {
     let first = setting("LUTHIER_SEED", QUICK_SEEDS.end);
     let wanted = setting("LUTHIER_SEQUENCES", few_or_all(8, 100_000));
+    let histories = AtomicUsize::new(0);
 
     // Two fifths have interruptions at random points, in four histories for each pod.
-    let mut seed = first + (wanted / 10).max(2);
-    let mut histories = assert_properties(first..seed, at_random_points).await;
-    while histories < wanted as usize {
-        histories += assert_properties(seed..seed + 1, at_every_point).await;
-        seed += 1;
-    }
-    println!("{histories} histories of {} pods", seed - first);
+    let random_end = first + (wanted / 10).max(2);
+    let random_seeds = Mutex::new(first..random_end);
+    on_each_core(async || {
+        let seeds = iter::from_fn(|| lock(&random_seeds).next());
+        histories.fetch_add(assert_properties(seeds, at_random_points).await, Relaxed);
+    });
+
+    let next_seed = AtomicU64::new(random_end);
+    on_each_core(async || {
+        while histories.load(Relaxed) < wanted as usize {
+            let seed = next_seed.fetch_add(1, Relaxed);
+            histories.fetch_add(assert_properties([seed], at_every_point).await, Relaxed);
+        }
+    });
+
+    let pods = next_seed.into_inner() - first;
+    println!("{} histories of {pods} pods", histories.into_inner());
+}
+
+/// Runs `work` in one thread for each core, each with a paused clock of its own.
+fn on_each_core(work: impl AsyncFn() + Sync) {
+    thread::scope(|threads| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            threads.spawn(|| {
+                let mut runtime = tokio::runtime::Builder::new_current_thread();
+                let runtime = runtime.enable_all().start_paused(true).build().unwrap();
+                runtime.block_on(work());
+            });
+        }
+    });
 }
