@@ -7,7 +7,7 @@
 //! newly sealed, unless the supertrait is re-exported too.
 
 use serde_json::{Map, Value, json};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The fields of `rustdoc-types` whose numbers are the IDs of items.
 const ID_FIELDS: [&str; 9] = [
@@ -30,11 +30,11 @@ const SIZED_ID: u64 = u32::MAX as u64;
 #[derive(Default)]
 pub(super) struct Crates {
     /// Each description without its `index` and `paths`, by the name of the crate.
-    headers: HashMap<String, Value>,
-    index: HashMap<u64, Value>,
-    paths: HashMap<u64, Value>,
+    headers: BTreeMap<String, Value>,
+    index: BTreeMap<u64, Value>,
+    paths: BTreeMap<u64, Value>,
     /// The ID that an item has in its own crate, by [`kind_and_path`].
-    definitions: HashMap<String, u64>,
+    definitions: BTreeMap<String, u64>,
 }
 
 impl Crates {
@@ -84,7 +84,7 @@ impl Crates {
 
         let mut pending = vec![SIZED_ID];
         pending.extend(description["root"].as_u64());
-        let mut seen = HashSet::new();
+        let mut seen = BTreeSet::new();
         while let Some(id) = pending.pop() {
             if !seen.insert(id) {
                 continue;
