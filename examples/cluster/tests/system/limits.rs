@@ -1,6 +1,6 @@
 //! Sends input that exceeds each limit to a server with a 1 GB memory cap.
 
-use crate::sandbox::Sandbox;
+use crate::sandbox::{Sandbox, status_bytes};
 use futures::{StreamExt, future::join_all, stream};
 use kube::{Client, Config, config::Kubeconfig};
 use luthier::env::Env;
@@ -203,12 +203,7 @@ fn oversized_inputs_are_rejected_under_a_memory_cap_and_other_requests_go_on() {
     });
 
     // Read the process's own peak: the cgroup does not count memory allocated before the move.
-    let status = fs::read_to_string(format!("/proc/{}/status", server.id())).unwrap();
-    let peak = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmHWM:"))
-        .unwrap();
-    let peak_bytes = peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() * 1024;
+    let peak_bytes = status_bytes(server.id(), "VmHWM");
     eprintln!("peak memory: {} MB", peak_bytes / 1_000_000);
     assert!(peak_bytes < CAP_BYTES);
 }

@@ -41,6 +41,14 @@ pub(crate) fn built_program(name: &str) -> PathBuf {
     program
 }
 
+/// Returns a size from `/proc/PID/status`, such as `VmHWM`.
+pub(crate) fn status_bytes(pid: u32, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let (_, rest) = status.split_once(&format!("{field}:")).expect(field);
+    let kib: u64 = rest.split_whitespace().next().unwrap().parse().unwrap();
+    kib * 1024
+}
+
 /// A temporary directory and a unique loopback address. Dropping it runs `luthier down` for every
 /// data directory inside.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! The cost of pulls: requests at the registry, and memory over a link that keeps breaking.
 
 use super::{archive, registries, sandbox};
-use crate::sandbox::Sandbox;
+use crate::sandbox::{Sandbox, status_bytes};
 use luthier::env::Rng;
 use luthier_lab::require;
 use serde_json::json;
@@ -14,12 +14,16 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
+        mpsc::{self, RecvTimeoutError},
     },
     thread,
+    time::Duration,
 };
 
 const MB: u64 = 1_000_000;
-const MAX_AGENT_BYTES: u64 = 150 * MB;
+/// The limit on anonymous memory. Most of a debug build's resident set is its own code.
+const MAX_AGENT_BYTES: u64 = 60 * MB;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 const TAR_BLOCK_BYTES: u64 = 512;
 /// A prime, so that bytes from a wrong offset change the digest.
 const PATTERN_BYTES: u64 = 1_000_003;
@@ -55,7 +59,7 @@ fn fifty_replicas_cost_at_most_two_manifest_gets() {
 }
 
 #[test]
-fn layer_of_200_mb_arrives_in_pieces_of_5_mb_with_the_agent_below_150_mb() {
+fn layer_of_200_mb_arrives_in_pieces_of_5_mb_with_the_agent_allocating_under_60_mb() {
     pull_in_pieces(200 * MB, 5 * MB);
 }
 
@@ -63,7 +67,7 @@ mod large {
     use super::*;
 
     #[test]
-    fn layer_of_2_gb_arrives_in_pieces_of_50_mb_with_the_agent_below_150_mb() {
+    fn layer_of_2_gb_arrives_in_pieces_of_50_mb_with_the_agent_allocating_under_60_mb() {
         pull_in_pieces(2000 * MB, 50 * MB);
     }
 }
@@ -85,37 +89,52 @@ fn pull_in_pieces(file_bytes: u64, piece_bytes: u64) {
         "pods can run here",
     );
 
-    sandbox.sh("kubectl wait --for=create serviceaccount/default
-        kubectl run big --image=127.0.0.1:5000/big:1 --restart=Never -- /busybox stat -c %s /big");
-    // Each script has a time limit, and the large pull may need several
-    let phase = "kubectl wait pod/big --for=jsonpath={.status.phase}=Succeeded --timeout=60s >&2 &&
-        kubectl logs big || true";
-    let printed = (0..10)
-        .map(|_| sandbox.sh(phase))
-        .find(|log| !log.is_empty());
+    let (printed, peak) = with_peak_memory(agent.id(), || run_big_image(&sandbox));
     assert_eq!(printed, Some(format!("{file_bytes}\n")), "{}", agent.log());
     assert_eq!(
         sandbox.sh("kubectl get events --field-selector=reason=Failed -o name"),
         ""
     );
 
-    let status = fs::read_to_string(format!("/proc/{}/status", agent.id())).unwrap();
-    let peak = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmHWM:"))
-        .unwrap();
-    let peak = 1024 * peak.trim_end_matches("kB").trim().parse::<u64>().unwrap();
     let requests = registry.layer_requests.load(Relaxed);
     eprintln!(
-        "{} MB in {requests} requests; the agent's peak RSS: {} MB",
+        "{} MB in {requests} requests; the agent's peak: {} MB",
         file_bytes / MB,
         peak / MB
     );
     assert_eq!(requests, registry.layer.len().div_ceil(piece_bytes));
-    assert!(
-        peak < MAX_AGENT_BYTES,
-        "the agent's peak RSS is {peak} bytes"
-    );
+    assert!(peak < MAX_AGENT_BYTES, "the agent allocated {peak} bytes");
+}
+
+/// Runs a pod that prints the size of the file `big`, and returns its log.
+fn run_big_image(sandbox: &Sandbox) -> Option<String> {
+    sandbox.sh("kubectl wait --for=create serviceaccount/default
+        kubectl run big --image=127.0.0.1:5000/big:1 --restart=Never -- /busybox stat -c %s /big");
+    // Each script has a time limit, and the large pull may need several
+    let phase = "kubectl wait pod/big --for=jsonpath={.status.phase}=Succeeded --timeout=60s >&2 &&
+        kubectl logs big || true";
+    (0..10)
+        .map(|_| sandbox.sh(phase))
+        .find(|log| !log.is_empty())
+}
+
+/// Runs `work`, and also returns the most anonymous memory that the process `pid` had meanwhile.
+///
+/// It takes samples, since the kernel records only the peak of the whole resident set.
+fn with_peak_memory<T>(pid: u32, work: impl FnOnce() -> T) -> (T, u64) {
+    let (working, ended) = mpsc::channel::<()>();
+    thread::scope(|threads| {
+        let sampler = threads.spawn(move || {
+            let mut peak = status_bytes(pid, "RssAnon");
+            while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                peak = peak.max(status_bytes(pid, "RssAnon"));
+            }
+            peak
+        });
+        let result = work();
+        drop(working);
+        (result, sampler.join().unwrap())
+    })
 }
 
 /// A tar with the file `big`, which is generated as it is read, and then with busybox.
