@@ -25,11 +25,11 @@ use luthier_env::{Env, Rng, WallTime, lock};
 use luthier_lab::few_or_all;
 use serde_json::json;
 use std::{
-    iter,
     ops::Range,
+    panic::{self, AssertUnwindSafe},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicUsize, Ordering::Relaxed},
     },
     thread,
 };
@@ -195,22 +195,17 @@ fn outcome(world: &World) -> Vec<String> {
     lines
 }
 
-/// Checks the real state machine, and returns the number of histories.
-async fn assert_properties(seeds: impl IntoIterator<Item = u64>, planner: Planner) -> usize {
+/// Checks the real state machine, and reports each pod that fails.
+async fn assert_properties(seeds: Range<u64>, planner: Planner) {
     let template = template();
-    let mut histories = 0;
     let mut failed_pods = 0;
     for seed in seeds {
-        match check_pod(&template, step, seed, planner).await {
-            Ok(count) => histories += count,
-            Err(found) => {
-                eprintln!("{}", found.report);
-                failed_pods += 1;
-            }
+        if let Err(found) = check_pod(&template, step, seed, planner).await {
+            eprintln!("{}", found.report);
+            failed_pods += 1;
         }
     }
     assert_eq!(failed_pods, 0);
-    histories
 }
 
 /// Searches the pods whose spec has the text `feature` for a violation.
@@ -358,32 +353,40 @@ fn properties_hold_in_histories_of_further_pods() {
 
     // Two fifths have interruptions at random points, in four histories for each pod.
     let random_end = first + (wanted / 10).max(2);
-    let random_seeds = Mutex::new(first..random_end);
-    on_each_core(async || {
-        let seeds = iter::from_fn(|| lock(&random_seeds).next());
-        histories.fetch_add(assert_properties(seeds, at_random_points).await, Relaxed);
-    });
+    assert_on_each_core(first..random_end, at_random_points, &histories);
 
-    let next_seed = AtomicU64::new(random_end);
-    on_each_core(async || {
-        while histories.load(Relaxed) < wanted as usize {
-            let seed = next_seed.fetch_add(1, Relaxed);
-            histories.fetch_add(assert_properties([seed], at_every_point).await, Relaxed);
-        }
-    });
-
-    let pods = next_seed.into_inner() - first;
-    println!("{} histories of {pods} pods", histories.into_inner());
+    let further = (random_end..).take_while(|_| histories.load(Relaxed) < wanted as usize);
+    assert_on_each_core(further, at_every_point, &histories);
+    println!("{} histories", histories.into_inner());
 }
 
-/// Runs `work` in one thread for each core, each with a paused clock of its own.
-fn on_each_core(work: impl AsyncFn() + Sync) {
+/// Spreads `seeds` over the cores, and counts their histories. A failure stops all threads.
+fn assert_on_each_core(
+    seeds: impl Iterator<Item = u64> + Send,
+    planner: Planner,
+    histories: &AtomicUsize,
+) {
+    let remaining = Mutex::new(Some(seeds));
+    let next_seed = || lock(&remaining).as_mut()?.next();
+    let check_seeds = async || {
+        let template = template();
+        while let Some(seed) = next_seed() {
+            let result = check_pod(&template, step, seed, planner).await;
+            let count = result.unwrap_or_else(|found| panic!("{}", found.report));
+            histories.fetch_add(count, Relaxed);
+        }
+    };
+
     thread::scope(|threads| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             threads.spawn(|| {
                 let mut runtime = tokio::runtime::Builder::new_current_thread();
                 let runtime = runtime.enable_all().start_paused(true).build().unwrap();
-                runtime.block_on(work());
+                let run = AssertUnwindSafe(|| runtime.block_on(check_seeds()));
+                if let Err(failure) = panic::catch_unwind(run) {
+                    *lock(&remaining) = None;
+                    panic::resume_unwind(failure);
+                }
             });
         }
     });
