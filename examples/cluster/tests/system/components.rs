@@ -3,25 +3,21 @@
 use crate::sandbox::Sandbox;
 use luthier_lab::Daemon;
 
-const SHORT_TIMEOUTS: &[&str] = &[
-    "--node-monitor-grace-period",
-    "4s",
-    "--leader-elect-lease-duration",
-    "3s",
-];
+/// The duration of a Lease whose expiry the test waits for. A busy machine may let it lapse.
+const SHORT_LEASE: &str = "3s";
+/// The duration of a Lease that its holder must keep.
+const LONG_LEASE: &str = "30s";
 
 /// Starts `luthier controllers` or `luthier scheduler`, as leader or standby.
-fn component(sandbox: &Sandbox, command: &str, name: &str) -> Daemon {
+fn component(sandbox: &Sandbox, command: &str, name: &str, lease: &str) -> Daemon {
     let kubeconfig = sandbox.data().join("kubeconfig");
     let data = sandbox.data();
     let (kubeconfig, data) = (kubeconfig.to_str().unwrap(), data.to_str().unwrap());
     let mut args = vec![command, "--kubeconfig", kubeconfig];
-    match command {
-        "controllers" => {
-            args.extend(["--signing-data-dir", data]);
-            args.extend(SHORT_TIMEOUTS);
-        }
-        _ => args.extend(&SHORT_TIMEOUTS[2..]),
+    args.extend(["--leader-elect-lease-duration", lease]);
+    if command == "controllers" {
+        args.extend(["--signing-data-dir", data]);
+        args.extend(["--node-monitor-grace-period", "4s"]);
     }
     sandbox.run(name, &args, "running with leader election")
 }
@@ -61,8 +57,8 @@ fn separate_components_survive_node_loss_and_controller_failover() {
         ]
         .concat(),
     );
-    let controllers = component(&sandbox, "controllers", "controllers");
-    let _scheduler = component(&sandbox, "scheduler", "scheduler");
+    let controllers = component(&sandbox, "controllers", "controllers", SHORT_LEASE);
+    let _scheduler = component(&sandbox, "scheduler", "scheduler", LONG_LEASE);
     let token = sandbox.sh("luthier token create --ttl 10m --description test");
     let token = token.trim();
     let first = agent(&sandbox, "first", token);
@@ -105,7 +101,7 @@ spec:
     controllers.signal("STOP");
     let holder = "kubectl get lease -n kube-system kube-controller-manager -o jsonpath={.spec.holderIdentity}";
     let old = sandbox.sh(holder);
-    let _other = component(&sandbox, "controllers", "other");
+    let _other = component(&sandbox, "controllers", "other", LONG_LEASE);
     sandbox.sh(&format!(
         "until [ \"$({holder})\" != '{old}' ]; do sleep 0.5; done"
     ));
