@@ -28,8 +28,6 @@ struct Library {
     /// The name of its crate.
     name: String,
     features: Vec<String>,
-    /// Its description by rustdoc.
-    json: PathBuf,
 }
 
 pub(crate) fn run(args: &[String]) -> Outcome {
@@ -44,14 +42,16 @@ pub(crate) fn run(args: &[String]) -> Outcome {
 
     let work = root().join("target/semver");
     luthier_fstree::remove(&work).map_err(|e| format!("{}: {e}", work.display()))?;
-    let released = document(&check_out(&baseline, &work)?, &work.join("released"))?;
-    let current = document(&root(), &work.join("current"))?;
+    let [released_json, current_json] = ["released.json", "current.json"].map(|f| work.join(f));
+    let released = document(&check_out(&baseline, &work)?, &released_json)?;
+    let current = document(&root(), &current_json)?;
 
     let breaks = released.iter().filter_map(|old| {
-        let why = compare(old, &current).err()?;
+        let why = compare_features(old, &current).err()?;
         Some(format!("{}: {why}", old.package))
     });
-    let breaks = Vec::from_iter(breaks);
+    let mut breaks = Vec::from_iter(breaks);
+    breaks.extend(compare_items(&released_json, &current_json).err());
     if !breaks.is_empty() {
         return Err(breaks.join("\n"));
     }
@@ -78,10 +78,10 @@ fn check_out(commit: &str, work: &Path) -> Result<PathBuf, String> {
     Ok(source)
 }
 
-/// Describes the published libraries of a workspace, with all features, in the directory `output`.
+/// Describes the published libraries of a workspace, with all features, in the file `output`.
 fn document(workspace: &Path, output: &Path) -> Result<Vec<Library>, String> {
     let packages = changes::published(workspace)?;
-    let libraries = Vec::from_iter(packages.iter().filter_map(|p| Library::of(p, output)));
+    let libraries = Vec::from_iter(packages.iter().filter_map(Library::of));
 
     // The lints have checked the same dependencies there.
     let target = root().join(LINTS_DIR);
@@ -113,11 +113,8 @@ fn document(workspace: &Path, output: &Path) -> Result<Vec<Library>, String> {
         crates.add(name, description)?;
     }
 
-    create_dir(output)?;
-    for Library { name, json, .. } in &libraries {
-        let description = crates.describe(name)?.to_string();
-        fs::write(json, description).map_err(|e| format!("{}: {e}", json.display()))?;
-    }
+    let description = crates.join()?.to_string();
+    fs::write(output, description).map_err(|e| format!("{}: {e}", output.display()))?;
     Ok(libraries)
 }
 
@@ -128,25 +125,27 @@ fn take_json(path: &Path) -> io::Result<Value> {
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-fn compare(old: &Library, current: &[Library]) -> Outcome {
+/// Compares what rustdoc's JSON does not list.
+fn compare_features(old: &Library, current: &[Library]) -> Outcome {
     let new = current.iter().find(|new| new.package == old.package);
     let new = new.ok_or("the library is gone")?;
-    // The JSON does not list features.
     if let Some(feature) = old.features.iter().find(|f| !new.features.contains(f)) {
         return Err(format!("the feature `{feature}` is gone"));
     }
+    Ok(())
+}
 
-    println!("{}", old.package);
+fn compare_items(released_json: &Path, current_json: &Path) -> Outcome {
     let mut check = Command::new(PROGRAM);
     // Whatever the version numbers say, nothing may break.
     check.args(["semver-checks", "--release-type=minor"]);
-    check.arg("--baseline-rustdoc").arg(&old.json);
-    succeed(check.arg("--current-rustdoc").arg(&new.json))
+    check.arg("--baseline-rustdoc").arg(released_json);
+    succeed(check.arg("--current-rustdoc").arg(current_json))
 }
 
 impl Library {
     /// Returns `None` for a package of `cargo metadata` that has only programs or macros.
-    fn of(package: &Value, output: &Path) -> Option<Self> {
+    fn of(package: &Value) -> Option<Self> {
         let mut targets = package["targets"].as_array()?.iter();
         let library = targets.find(|target| target["kind"][0] == "lib")?;
         let name = library["name"].as_str()?;
@@ -154,7 +153,6 @@ impl Library {
             name: name.to_owned(),
             package: package["name"].as_str()?.to_owned(),
             features: package["features"].as_object()?.keys().cloned().collect(),
-            json: output.join(format!("{name}.json")),
         })
     }
 }

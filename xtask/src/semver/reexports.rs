@@ -1,13 +1,11 @@
-//! Joins rustdoc's JSON of several crates, so that each describes what it re-exports.
+//! Joins rustdoc's JSON of several crates into that of one, which has each of them as a module.
 //!
 //! cargo-semver-checks reads one crate at a time. It takes an item that has moved to another crate
-//! for a removed one, and does not notice when the re-export of such an item is removed.
-//!
-//! Only re-exports are followed. A trait that moves to the crate of its supertrait is reported as
-//! newly sealed, unless the supertrait is re-exported too.
+//! for a removed one, and does not notice when the re-export of such an item is removed. Whether a
+//! trait is sealed also depends on what a user can import from the other crates.
 
-use serde_json::{Map, Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// The fields of `rustdoc-types` whose numbers are the IDs of items.
 const ID_FIELDS: [&str; 9] = [
@@ -25,6 +23,8 @@ const ID_FIELDS: [&str; 9] = [
 const IDS_PER_CRATE: u64 = 1 << 24;
 /// The ID of `Sized` in all crates. cargo-semver-checks needs that trait to have exactly one.
 const SIZED_ID: u64 = u32::MAX as u64;
+/// The ID of the module that holds the crates.
+const ROOT_ID: u64 = SIZED_ID - 1;
 
 /// The items of several crates, with IDs that are unique among them all.
 #[derive(Default)]
@@ -75,35 +75,30 @@ impl Crates {
         Ok(())
     }
 
-    /// Describes the crate `name` as if it defined all that it re-exports from the others.
-    pub(super) fn describe(&self, name: &str) -> Result<Value, String> {
-        let header = self.headers.get(name).cloned();
-        let mut description = header.ok_or_else(|| format!("{name} was not documented"))?;
-        let mut index = Map::new();
-        let mut paths = Map::new();
-
-        let mut pending = vec![SIZED_ID];
-        pending.extend(description["root"].as_u64());
-        let mut seen = BTreeSet::new();
-        while let Some(id) = pending.pop() {
-            if !seen.insert(id) {
-                continue;
-            }
-            if let Some(summary) = self.paths.get(&id) {
-                paths.insert(id.to_string(), summary.clone());
-            }
-            let Some(mut item) = self.index.get(&id).cloned() else {
-                continue;
-            };
+    /// Describes the crate `workspace`, whose modules are the added crates.
+    pub(super) fn join(mut self) -> Result<Value, String> {
+        let mut index = std::mem::take(&mut self.index);
+        for item in index.values_mut() {
+            // A re-export that leads nowhere would leave its item unchecked.
             if let Some(target) = item["inner"]["use"]["id"].as_u64() {
-                item["inner"]["use"]["id"] = self.definition(target)?.into();
+                self.definition(target)?;
             }
-            visit_ids(&mut item, &mut |id| pending.push(*id));
-            index.insert(id.to_string(), item);
+            visit_ids(item, &mut |id| *id = self.definition(*id).unwrap_or(*id));
         }
 
-        description["index"] = index.into();
-        description["paths"] = paths.into();
+        let modules = Vec::from_iter(self.headers.values().filter_map(|h| h["root"].as_u64()));
+        let first = modules.first().and_then(|id| index.get(id));
+        let mut root = first.cloned().ok_or("no crate was documented")?;
+        root["id"] = ROOT_ID.into();
+        root["name"] = "workspace".into();
+        root["attrs"] = json!([]);
+        root["inner"]["module"]["items"] = modules.into();
+        index.insert(ROOT_ID, root);
+
+        let mut description = self.headers.into_values().next().unwrap_or_default();
+        description["root"] = ROOT_ID.into();
+        description["index"] = into_table(index);
+        description["paths"] = into_table(self.paths);
         Ok(description)
     }
 
@@ -140,6 +135,11 @@ fn take_table(description: &mut Value, name: &str) -> Result<Vec<(u64, Value)>, 
     entries.collect()
 }
 
+fn into_table(entries: BTreeMap<u64, Value>) -> Value {
+    let entries = entries.into_iter();
+    entries.map(|(id, entry)| (id.to_string(), entry)).collect()
+}
+
 /// Calls `visit` for each ID within `value`.
 fn visit_ids(value: &mut Value, visit: &mut impl FnMut(&mut u64)) {
     match value {
@@ -171,13 +171,14 @@ fn visit_numbers(value: &mut Value, visit: &mut impl FnMut(&mut u64)) {
 mod tests {
     use super::*;
 
-    /// Describes a crate that re-exports the enum `path`, beside one that defines `part::Role`.
+    /// Joins a crate that re-exports and aliases the enum `path`, and one that defines `part::Role`.
     fn facade_with(path: [&str; 2]) -> Result<Value, String> {
         let facade = json!({
             "root": 0,
             "index": {
-                "0": { "id": 0, "inner": { "module": { "items": [1] } } },
+                "0": { "id": 0, "inner": { "module": { "items": [1, 3] } } },
                 "1": { "id": 1, "inner": { "use": { "id": 2 } } },
+                "3": { "id": 3, "inner": { "type_alias": { "id": 2 } } },
             },
             "paths": { "2": { "crate_id": 7, "kind": "enum", "path": path } },
         });
@@ -199,18 +200,25 @@ mod tests {
         let mut crates = Crates::default();
         crates.add("facade", facade)?;
         crates.add("part", part)?;
-        crates.describe("facade")
+        crates.join()
     }
 
     #[test]
-    fn reexported_enum_is_described_with_its_variants_and_nothing_else() {
+    fn reexport_and_other_mentions_lead_to_the_enum_and_its_variants() {
         let index = &facade_with(["part", "Role"]).unwrap()["index"];
         let role = &index[index["1"]["inner"]["use"]["id"].to_string()];
         let variant = &index[role["inner"]["enum"]["variants"][0].to_string()];
 
         assert_eq!(variant["name"], "Agent");
         assert_eq!(variant["span"]["begin"], json!([5, 1]));
-        assert_eq!(index.as_object().unwrap().len(), 4);
+        assert_eq!(index["3"]["inner"]["type_alias"]["id"], role["id"]);
+    }
+
+    #[test]
+    fn each_crate_is_a_module_of_the_root() {
+        let joined = facade_with(["part", "Role"]).unwrap();
+        let root = &joined["index"][joined["root"].to_string()];
+        assert_eq!(root["inner"]["module"]["items"], json!([0, IDS_PER_CRATE]));
     }
 
     #[test]
@@ -221,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn sized_has_a_path_although_no_item_names_it() {
+    fn sized_has_its_shared_id() {
         let paths = &facade_with(["part", "Role"]).unwrap()["paths"];
         assert_eq!(paths[SIZED_ID.to_string()]["path"][2], "Sized");
     }
