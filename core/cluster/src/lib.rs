@@ -40,7 +40,8 @@
 //!
 //! # Features
 //! Without any feature, the crate has only [`mod@env`], [`core`] and [`store`], and no Kubernetes
-//! types. A feature enables those that it needs.
+//! types. A feature enables those that it needs. On this page, a name in brackets belongs to a
+//! feature that is off in your build.
 //!
 //! | feature | adds |
 //! |---|---|
@@ -56,8 +57,8 @@
 //! | `fleet-network` | routes or a mesh, and names, between a fleet's containers |
 //! | `membership` | [`membership`]: the identity, keys, tokens and backups of servers on Raft |
 //! | `testing` | [`testing`] |
-//! | `testing-containers` | [`testing`] with [real containers](testing::Builder::with_containers) |
-//! | `testing-api` | [`testing`] for [`api_only`](testing::Builder::api_only) clusters, and [`sim`]; builds no kubelet, controllers or scheduler |
+//! | `testing-containers` | [`testing`] with real containers: [`testing::Builder::with_containers`] |
+//! | `testing-api` | [`testing`] for [`testing::Builder::api_only`] clusters, and [`sim`]; builds no kubelet, controllers or scheduler |
 //! | `cluster` | all that real servers and workers need: `server`, `worker`, `etcd`, `controllers`, `scheduler`, `oci`, `net-linux`, `net-cni`, `net-node`, `net-wireguard`, `rootless` |
 //! | `server` | a data directory, certificates, a port and Raft for the control plane; [`admin`] |
 //! | `console` | the web [`console`], which a server then serves |
@@ -86,6 +87,9 @@
 //! # Caveats
 //! Without [`Builder::data_dir`], Secrets are stored unencrypted, unless the API server is given an
 //! encryption key.
+
+// The overview links to the items of every feature.
+#![cfg_attr(not(feature = "full"), allow(rustdoc::broken_intra_doc_links))]
 
 #[cfg(feature = "server")]
 pub use luthier_assembly::admin;
