@@ -250,6 +250,7 @@ async fn files_that_a_pod_wrote_where_nothing_was_mounted_are_not_deleted() {
 
 #[tokio::test]
 async fn drain_stops_an_unrelated_pod_while_a_volume_is_torn_down() {
+    luthier_lab::pace_clock!();
     let mut lab = with_volume("ReadWriteOnce", "Filesystem").await;
     lab.add_pod("user").await;
     let other = lab
@@ -448,6 +449,7 @@ async fn expansion_of_a_mounted_volume_ends_in_the_claims_status() {
 
 #[tokio::test]
 async fn statistics_come_from_the_driver() {
+    luthier_lab::pace_clock!();
     let lab = Lab::start(json!({"attachRequired": false})).await;
     let bound = lab.add_volume("ReadWriteOnce", "Filesystem").await;
     let path = lab.add_pod("a").await.join(MOUNT);

@@ -16,6 +16,7 @@ pub mod manual;
 pub mod namespace;
 mod network;
 pub mod oversized;
+mod pace;
 mod process;
 mod registry;
 pub mod require;

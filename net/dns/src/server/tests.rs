@@ -17,6 +17,7 @@ use tokio::{
 
 const WEB: &str = "web.a.svc.cluster.local.";
 const BIG: &str = "big.a.svc.cluster.local.";
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn zone() -> Zone {
     let zone = Zone::new("cluster.local").unwrap();
@@ -82,8 +83,9 @@ async fn exchange(server: &Server, packets: &[&[u8]]) -> Vec<u8> {
     }
     let mut response = Vec::with_capacity(65_535);
     let env = Env::real();
-    let limit = Duration::from_secs(30);
-    let received = env.timeout(limit, socket.recv_buf(&mut response)).await;
+    let received = env
+        .timeout(RESPONSE_TIMEOUT, socket.recv_buf(&mut response))
+        .await;
     received.expect("no response").unwrap();
     response
 }
@@ -212,9 +214,9 @@ fn mutated_queries_get_a_well_formed_response_or_none() {
     });
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pipelined_queries_are_answered_however_the_stream_is_cut() {
-    let (env, (mut client, server)) = (Env::real(), tokio::io::duplex(7));
+    let (env, (mut client, server)) = (Env::simulated(1), tokio::io::duplex(7));
     let resolver = resolver(&env);
     let (mut reader, mut writer) = tokio::io::split(&mut client);
     let write = async {
@@ -249,6 +251,7 @@ async fn connection_that_is_idle_or_does_not_read_is_closed_after_ten_seconds() 
 
 #[tokio::test]
 async fn connection_beyond_a_clients_limit_is_closed() {
+    luthier_lab::pace_clock!();
     let server = start(loopback()).await;
     let mut open = vec![];
     for _ in 0..=tcp::MAX_CONNECTIONS_PER_CLIENT {
@@ -295,6 +298,7 @@ async fn query_sent_between_two_servers_is_answered_by_the_second() {
 
 #[tokio::test]
 async fn draining_server_responds_to_a_query_that_waits_for_an_upstream() {
+    luthier_lab::pace_clock!();
     let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let server = start(loopback().with_upstreams([upstream.local_addr().unwrap()])).await;
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();

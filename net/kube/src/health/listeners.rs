@@ -147,6 +147,7 @@ mod tests {
 
     #[tokio::test]
     async fn silent_connections_are_displaced_and_do_not_delay_a_request() {
+        luthier_lab::pace_clock!();
         let env = Env::real();
         let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();

@@ -296,6 +296,7 @@ async fn node_that_changes_its_zone_gets_that_zones_endpoints() {
 #[tokio::test]
 async fn health_check_port_follows_ready_local_endpoints_and_closes_with_the_service() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    luthier_lab::pace_clock!();
     // An address of this process alone, so that a fixed port is free on it.
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let address = SocketAddr::from(([127, 128 + high, middle, low], 31999));

@@ -68,6 +68,7 @@ async fn proxy(env: &Env, listener: TcpListener, to: String) -> Proxy {
 
 #[tokio::test]
 async fn watch_misses_no_event_across_endpoint_failover() {
+    luthier_lab::pace_clock!();
     let env = Env::real();
     let server = serve(ServerOptions::default()).await;
     let (store, address) = (server.store.clone(), server.address.clone());
@@ -159,6 +160,7 @@ impl Store for Faulty {
 
 #[tokio::test]
 async fn unanswered_write_is_indeterminate_and_unsent_write_is_unavailable() {
+    luthier_lab::pace_clock!();
     let env = Env::real();
     let silent = Faulty(MemoryStore::new(&env), Fault::Silent);
     let server = serve_with(&env, silent, ServerOptions::default(), None).await;
@@ -197,6 +199,7 @@ async fn unanswered_write_is_indeterminate_and_unsent_write_is_unavailable() {
 
 #[tokio::test]
 async fn long_range_is_paginated_at_one_revision() {
+    luthier_lab::pace_clock!();
     let server = serve(ServerOptions::default()).await;
     let store = &server.store;
     for n in 0..120 {
@@ -255,6 +258,7 @@ fn mutual_tls_config(authority: &CertificateAuthority, server: &Credentials) -> 
 
 #[tokio::test]
 async fn with_tls_only_owners_of_certificates_get_in() {
+    luthier_lab::pace_clock!();
     let env = Env::real();
     let authority = CertificateAuthority::create(&env, "etcd").expect("the CA is created");
     let issue = |template: &CertificateTemplate| {
@@ -293,6 +297,7 @@ async fn with_tls_only_owners_of_certificates_get_in() {
 
 #[tokio::test]
 async fn client_with_password_connects_when_auth_is_disabled() {
+    luthier_lab::pace_clock!();
     let server = serve(ServerOptions::default()).await;
     let options = ClientOptions::new([server.url()]).with_user("root", "secret");
     let client = EtcdStore::connect(&server.env, options)
@@ -303,6 +308,7 @@ async fn client_with_password_connects_when_auth_is_disabled() {
 
 #[tokio::test]
 async fn concurrent_write_timeouts_advance_by_one_endpoint() {
+    luthier_lab::pace_clock!();
     let good = serve(ServerOptions::default()).await;
     let silent = Faulty(MemoryStore::new(&good.env), Fault::Silent);
     let silent = serve_with(&good.env, silent, ServerOptions::default(), None).await;
@@ -317,6 +323,7 @@ async fn concurrent_write_timeouts_advance_by_one_endpoint() {
 
 #[tokio::test]
 async fn unread_watches_do_not_block_other_calls() {
+    luthier_lab::pace_clock!();
     let server = serve(ServerOptions::default()).await;
     let client = server.connect().await;
     let watches = (0..12).map(|_| client.watch(WatchRequest::new("k")));
@@ -329,6 +336,7 @@ async fn unread_watches_do_not_block_other_calls() {
 
 #[tokio::test]
 async fn client_works_when_status_is_restricted_to_root() {
+    luthier_lab::pace_clock!();
     let s = serve(ServerOptions::default()).await;
     let (listener, address) = listen().await;
     let (url, channel) = (format!("http://{address}"), s.channel());
@@ -358,6 +366,7 @@ async fn client_works_when_status_is_restricted_to_root() {
 
 #[tokio::test]
 async fn repeatedly_ended_watch_backs_off_exponentially() {
+    luthier_lab::pace_clock!();
     let (env, (opened, mut receiver)) = (Env::real(), tokio::sync::mpsc::unbounded_channel());
     let faulty = Faulty(MemoryStore::new(&env), Fault::EndsWatches(opened));
     let server = serve_with(&env, faulty, ServerOptions::default(), None).await;
@@ -380,6 +389,7 @@ async fn repeatedly_ended_watch_backs_off_exponentially() {
 
 #[tokio::test]
 async fn watch_fails_over_from_server_at_its_watch_limit() {
+    luthier_lab::pace_clock!();
     let full = serve(ServerOptions::default().with_watches(0)).await;
     let refused = full.connect().await.watch(WatchRequest::new("k")).await;
     assert_eq!(
@@ -407,6 +417,7 @@ async fn watch_fails_over_from_server_at_its_watch_limit() {
 
 #[tokio::test]
 async fn lease_keep_alive_does_not_leak_streams() {
+    luthier_lab::pace_clock!();
     let server = serve(ServerOptions::default()).await;
     let client = server.connect().await;
     let leases = client.leases().expect("the client supports leases");
@@ -424,6 +435,7 @@ async fn lease_keep_alive_does_not_leak_streams() {
 
 #[tokio::test]
 async fn caught_up_watch_reports_progress_without_the_server() {
+    luthier_lab::pace_clock!();
     let env = Env::real();
     let store = MemoryStore::new(&Env::real());
     let written = store.put("k", "v").await.expect("the write succeeds");
@@ -454,6 +466,7 @@ async fn caught_up_watch_reports_progress_without_the_server() {
 
 #[tokio::test]
 async fn write_skips_endpoint_with_stalled_tls_handshake() {
+    luthier_lab::pace_clock!();
     let env = Env::real();
     let server = serve(ServerOptions::default()).await;
     let (listener, address) = listen().await;
@@ -488,6 +501,7 @@ async fn write_skips_endpoint_with_stalled_tls_handshake() {
 #[tokio::test]
 async fn watch_fails_when_etcd_is_restored_without_its_revisions() {
     use futures::StreamExt;
+    luthier_lab::pace_clock!();
     // The second endpoint plays the restored etcd, with fewer and with more revisions.
     for restored_writes in [1, 5] {
         let (first, restored) = (

@@ -33,6 +33,7 @@ impl Fixture for OwnServer {
 
 #[tokio::test]
 async fn client_passes_store_contract_against_own_server() {
+    luthier_lab::pace_clock!();
     // Four at a time, because they mostly wait for leases.
     let verdicts = stream::iter(testing::strict_test_cases()).map(|case| async move {
         let fixture = OwnServer::default();

@@ -70,7 +70,8 @@ async fn garbage_on_the_peer_port_does_not_disturb_the_cluster() {
 
 #[tokio::test]
 async fn oldest_idle_handshake_is_evicted_before_its_timeout() {
-    let env = Env::real();
+    luthier_lab::pace_clock!();
+    let env = Env::simulated(1);
     let dir = tempfile::tempdir().unwrap();
     let tls = tls(
         &env,

@@ -42,6 +42,7 @@ async fn records(server: &Server, name: &str, kind: RecordType) -> Vec<String> {
 
 #[tokio::test]
 async fn host_entry_has_its_addresses_and_pointers_and_no_other_records() {
+    luthier_lab::pace_clock!();
     let server = customized(&[("a.override", HOSTS)]).await;
 
     let response = send(&server, &query("DB.corp.test.", RecordType::A)).await;
@@ -68,6 +69,7 @@ async fn host_entry_has_its_addresses_and_pointers_and_no_other_records() {
 
 #[tokio::test]
 async fn names_of_a_search_path_do_not_exist_in_the_cluster_or_in_a_closed_zone() {
+    luthier_lab::pace_clock!();
     let corp = "corp.test local {
         hosts /etc/coredns/custom/corp.hosts {
             fallthrough open.corp.test
@@ -89,6 +91,7 @@ async fn names_of_a_search_path_do_not_exist_in_the_cluster_or_in_a_closed_zone(
 
 #[tokio::test]
 async fn rewritten_answer_has_the_asked_name() {
+    luthier_lab::pace_clock!();
     let rules = r"
         rewrite name exact.test web.a.svc.cluster.local
         rewrite name suffix .suffix.test .a.svc.cluster.local
@@ -126,6 +129,7 @@ async fn rewritten_answer_has_the_asked_name() {
 
 #[tokio::test]
 async fn answer_rules_map_targets_and_keep_a_chain_whole() {
+    luthier_lab::pace_clock!();
     let rules = r"
         rewrite name suffix .auto.test .a.svc.cluster.local answer auto
         rewrite name suffix .own.test .a.svc.cluster.local answer value ^(\w+)\. {1}.value.test";
@@ -153,6 +157,7 @@ async fn answer_rules_map_targets_and_keep_a_chain_whole() {
 
 #[tokio::test]
 async fn rewrite_into_a_cycle_or_an_overlong_name_gives_servfail() {
+    luthier_lab::pace_clock!();
     let rules = r"
         rewrite name www.example.test outside.a.svc.cluster.local
         rewrite name regex (.*)\.long\.test {1}{1}.test";
@@ -166,6 +171,7 @@ async fn rewrite_into_a_cycle_or_an_overlong_name_gives_servfail() {
 
 #[tokio::test]
 async fn longest_stub_domain_gets_the_query() {
+    luthier_lab::pace_clock!();
     let outer = Mock::start(|query, _| vec![address(query, 2)]).address;
     let inner = Mock::start(|query, _| vec![address(query, 3)]).address;
     let servers = format!(
@@ -204,6 +210,7 @@ async fn longest_stub_domain_gets_the_query() {
 
 #[tokio::test]
 async fn policy_decides_which_name_server_is_asked_first() {
+    luthier_lab::pace_clock!();
     let first = Mock::start(|query, _| vec![address(query, 2)]).address;
     let second = Mock::start(|query, _| vec![address(query, 3)]).address;
     let policies = ["sequential", "round_robin", "random"];
@@ -231,6 +238,7 @@ async fn policy_decides_which_name_server_is_asked_first() {
 
 #[tokio::test]
 async fn force_tcp_sends_no_datagram_and_takes_precedence_over_prefer_udp() {
+    luthier_lab::pace_clock!();
     let stub = Mock::start(|query, _| vec![address(query, 2)]);
     let text = format!(
         "forward corp.test {} {{\nforce_tcp\nprefer_udp\n}}",
@@ -244,6 +252,7 @@ async fn force_tcp_sends_no_datagram_and_takes_precedence_over_prefer_udp() {
 
 #[tokio::test]
 async fn loadbalance_varies_the_first_forwarded_address() {
+    luthier_lab::pace_clock!();
     let two = Mock::start(|query, _| {
         let mut response = address(query, 2);
         response.answers.extend(address(query, 3).answers);
@@ -268,6 +277,7 @@ async fn loadbalance_varies_the_first_forwarded_address() {
 
 #[tokio::test]
 async fn change_is_seen_by_the_next_query_and_a_mistake_changes_nothing() {
+    luthier_lab::pace_clock!();
     let zone = zone();
     let server = serve(&zone).await;
     let stub = Mock::start(|query, _| vec![address(query, 2)]);
@@ -297,6 +307,7 @@ async fn change_is_seen_by_the_next_query_and_a_mistake_changes_nothing() {
 
 #[tokio::test]
 async fn last_valid_customization_is_restored_until_it_is_removed() {
+    luthier_lab::pace_clock!();
     let env = Env::real();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("records");
@@ -323,6 +334,7 @@ async fn last_valid_customization_is_restored_until_it_is_removed() {
 
 #[tokio::test]
 async fn saved_customization_is_read_only_in_its_version() {
+    luthier_lab::pace_clock!();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("records");
     let first = r#"{"magic":"luthier-dns-customization","version":1,"features":[],

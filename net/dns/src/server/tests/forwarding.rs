@@ -76,6 +76,7 @@ async fn forwarding_to(mocks: &[&Mock]) -> Server {
 
 #[tokio::test]
 async fn forwarded_answer_is_cached_for_any_case_and_for_external_names() {
+    luthier_lab::pace_clock!();
     let mock = Mock::working();
     let server = forwarding_to(&[&mock]).await;
     let outside = ask(&server, "outside.a.svc.cluster.local.").await;
@@ -90,6 +91,7 @@ async fn forwarded_answer_is_cached_for_any_case_and_for_external_names() {
 
 #[tokio::test]
 async fn nxdomain_with_an_soa_is_cached() {
+    luthier_lab::pace_clock!();
     let mock = Mock::start(|query, _| {
         let mut response = reply(query, ResponseCode::NXDomain);
         let soa = RData::SOA(SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, 60));
@@ -105,6 +107,7 @@ async fn nxdomain_with_an_soa_is_cached() {
 
 #[tokio::test]
 async fn upstream_queries_differ_in_id_and_source_port() {
+    luthier_lab::pace_clock!();
     let mock = Mock::working();
     let server = forwarding_to(&[&mock]).await;
     for n in 0..20 {
@@ -117,6 +120,7 @@ async fn upstream_queries_differ_in_id_and_source_port() {
 
 #[tokio::test]
 async fn responses_that_do_not_match_the_query_are_ignored() {
+    luthier_lab::pace_clock!();
     let mock = Mock::start(|query, _| {
         let mut wrong = vec![address(query, 66); 5];
         wrong[0].metadata.id ^= 1;
@@ -132,6 +136,7 @@ async fn responses_that_do_not_match_the_query_are_ignored() {
 
 #[tokio::test]
 async fn truncated_response_is_fetched_again_over_tcp() {
+    luthier_lab::pace_clock!();
     let mock = Mock::start(|query, transport| {
         let mut response = address(query, if transport == Transport::Tcp { 2 } else { 1 });
         response.metadata.truncation = transport == Transport::Udp;
@@ -143,6 +148,7 @@ async fn truncated_response_is_fetched_again_over_tcp() {
 
 #[tokio::test]
 async fn upstream_that_rejects_edns_is_asked_without() {
+    luthier_lab::pace_clock!();
     let mock = Mock::start(|query, _| match query.edns {
         Some(_) => vec![Message::error_msg(
             query.id,
@@ -157,6 +163,7 @@ async fn upstream_that_rejects_edns_is_asked_without() {
 
 #[tokio::test]
 async fn failing_upstreams_are_passed_over_and_a_silent_one_is_demoted() {
+    luthier_lab::pace_clock!();
     let refusing = Mock::start(|query, _| vec![reply(query, ResponseCode::Refused)]);
     let (silent, working) = (Mock::silent(), Mock::working());
     let server = forwarding_to(&[&refusing, &silent, &working]).await;
@@ -167,6 +174,7 @@ async fn failing_upstreams_are_passed_over_and_a_silent_one_is_demoted() {
 
 #[tokio::test]
 async fn waiting_queries_share_a_lookup_and_do_not_hold_up_the_zone() {
+    luthier_lab::pace_clock!();
     let silent = Mock::silent();
     let server = forwarding_to(&[&silent]).await;
     let mut stream = TcpStream::connect(server.address()).await.unwrap();
@@ -207,6 +215,7 @@ fn own_addresses_are_not_upstreams() {
 
 #[tokio::test]
 async fn changed_resolv_conf_replaces_the_upstreams_and_the_cache() {
+    luthier_lab::pace_clock!();
     let first = Mock::working();
     let second = Mock::start(|query, _| vec![address(query, 2)]);
     let env = Env::real();
@@ -217,10 +226,11 @@ async fn changed_resolv_conf_replaces_the_upstreams_and_the_cache() {
     let server = start(loopback().with_resolv_conf(&path)).await;
     assert_eq!(ask(&server, NAME).await, found(&["192.0.2.1"]));
     write(&second).unwrap();
+    tokio::time::advance(RELOAD_INTERVAL).await;
     let switched = async {
         while ask(&server, NAME).await != found(&["192.0.2.2"]) {
             env.sleep(Duration::from_millis(100)).await;
         }
     };
-    env.timeout(RELOAD_INTERVAL * 4, switched).await.unwrap();
+    env.timeout(RELOAD_INTERVAL * 3, switched).await.unwrap();
 }

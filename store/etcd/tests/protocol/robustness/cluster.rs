@@ -1,5 +1,5 @@
-//! A three-member cluster on a simulated network. Time is virtual in a paused runtime, and real in
-//! tests that use sockets.
+//! A three-member cluster on a simulated network. Time is virtual: paused, or paced in tests that
+//! use sockets.
 
 use super::Fallible;
 use crate::test_server::{TestServer, serve_with};

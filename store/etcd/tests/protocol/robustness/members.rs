@@ -33,6 +33,7 @@ fn ready(watch: &mut WatchStream) -> Fallible<Vec<Revision>> {
 
 #[tokio::test]
 async fn auth_enable_is_rejected_and_members_stay_consistent() -> Fallible {
+    luthier_lab::pace_clock!();
     let mut cluster = Cluster::new().await?;
     let server = cluster.serve(0).await;
     let enabled = AuthClient::new(server.channel())

@@ -109,6 +109,7 @@ async fn flood(server: &TestServer) -> Fallible<Vec<u64>> {
 
 #[tokio::test]
 async fn progress_does_not_overtake_events() -> Fallible {
+    luthier_lab::pace_clock!();
     let (server, mut stream) = open().await?;
     let written = flood(&server).await?;
     stream.watch(b'k', 1).await?;
@@ -142,6 +143,7 @@ impl Sequencer for Lagging {
 /// events.
 #[tokio::test]
 async fn progress_does_not_fall_behind_events() -> Fallible {
+    luthier_lab::pace_clock!();
     let env = Env::real();
     let member = Lagging::default();
     let store = LocalStore::with(&env, member.machine.clone(), member, Limits::default());
@@ -189,6 +191,7 @@ async fn txn_events_are_delivered_exactly_once() -> Fallible {
 
 #[tokio::test]
 async fn starved_stream_loses_no_event() -> Fallible {
+    luthier_lab::pace_clock!();
     let (server, mut stream) = open().await?;
     stream.watch(b'k', 1).await?;
     let written = flood(&server).await?;
@@ -213,6 +216,7 @@ async fn compact_at_a_deletion(server: &TestServer) -> Fallible<u64> {
 
 #[tokio::test]
 async fn slow_watch_is_canceled_when_deletion_is_compacted() -> Fallible {
+    luthier_lab::pace_clock!();
     let (server, mut stream) = open().await?;
     stream.watch(b'k', 1).await?;
     let written = flood(&server).await?;
@@ -262,6 +266,7 @@ async fn future_watch_gets_no_earlier_progress() -> Fallible {
 
 #[tokio::test]
 async fn partitioned_member_ends_watches_that_require_a_leader() -> Fallible {
+    luthier_lab::pace_clock!();
     let cluster = Cluster::new().await?;
     let (lost, other) = (cluster.serve(2).await, cluster.serve(1).await);
     let client =
@@ -297,6 +302,7 @@ async fn partitioned_member_ends_watches_that_require_a_leader() -> Fallible {
 /// Clients fail over when the stream breaks, but give up when the watch is canceled.
 #[tokio::test]
 async fn stopping_member_ends_stream_without_canceling_watches() -> Fallible {
+    luthier_lab::pace_clock!();
     let cluster = Cluster::new().await?;
     let server = cluster.serve(2).await;
     let mut stream = Stream::open(&server).await?;
