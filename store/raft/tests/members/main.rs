@@ -405,10 +405,6 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
     let mut ids = BTreeMap::new();
     let mut members = vec![Member::start(0, &dir.path().join("0"), &[], &sender)];
     let (mut kills, mut leader, mut since) = (0, 0, 0);
-    // Track the longest write outage after each kill.
-    let mut before = env.now();
-    let mut outage = Duration::ZERO;
-    let mut outages = vec![];
     while kills < 4 || since <= 300 {
         match next() {
             ChildEvent::Address(number, address) => {
@@ -427,8 +423,6 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
             ChildEvent::Wrote(key, at) => {
                 acknowledged.insert(key, at);
                 since += 1;
-                outage = outage.max(env.now() - before);
-                before = env.now();
             }
         }
         let leads = ids.iter().find(|(_, id)| **id == leader).map(|(n, _)| *n);
@@ -437,8 +431,6 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
             && kills < 4
             && let Some(number) = leads
         {
-            outages.extend((kills > 0).then_some(outage));
-            (before, outage) = (env.now(), Duration::ZERO);
             members[number].kill();
             ids.remove(&number);
             (kills, leader, since) = (kills + 1, 0, 0);
@@ -447,10 +439,6 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
             members[number] = Member::start(number, &data_dir, &all, &sender);
         }
     }
-    outages.push(outage);
-    outages.sort_unstable();
-    eprintln!("write outages after killing the leader: {outages:?}");
-    assert!(outages[1] < Duration::from_secs(2), "{outages:?}");
     while ids.len() < 3 {
         if let ChildEvent::Id(number, id) = next() {
             ids.insert(number, id);

@@ -400,6 +400,37 @@ async fn leader(store: &RaftStore) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
+async fn writes_resume_within_two_seconds_after_the_leader_is_lost() {
+    let cluster = TestCluster::new();
+    let all = cluster.three().await;
+    let mut outages = vec![];
+    for _ in 0..4 {
+        let lost = leader(&all[0]).await;
+        let links = NAMES.map(|other| [(NAMES[lost], other), (other, NAMES[lost])]);
+        for (from, to) in links.concat() {
+            cluster.sim_network.cut(from, to);
+        }
+
+        let began = cluster.env.now();
+        let follower = &all[(lost + 1) % all.len()];
+        follower.put("k", "v").await.expect("write failed");
+        outages.push(cluster.env.now() - began);
+
+        for (from, to) in links.concat() {
+            cluster.sim_network.heal(from, to);
+        }
+        until(&cluster.env, "the former leader follows", async || {
+            all[lost].get("k").await.is_ok()
+        })
+        .await;
+    }
+
+    // A split vote takes a further election, so only the median is bounded.
+    outages.sort_unstable();
+    assert!(outages[1] < Duration::from_secs(2), "{outages:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_reelected_during_a_lease_expiry_restarts_the_other_leases() {
     let cluster = TestCluster::new();
     let all = cluster.three().await;
