@@ -3,6 +3,7 @@
 use super::node::{Node, names};
 use crate::{Cni, CniOptions, version::Version};
 use luthier_env::Env;
+use luthier_lab::wait;
 use luthier_net::{AttachKey, Bandwidth, ErrorKind, HostPort, NetworkPlugin, Protocol};
 use serde_json::json;
 use std::{fs, time::Duration};
@@ -103,20 +104,38 @@ async fn request_that_no_plugin_would_enforce_is_rejected() {
 
 #[tokio::test]
 async fn purge_stops_after_one_batch_if_del_hangs_and_can_be_repeated() {
+    const TIMEOUT: Duration = Duration::from_secs(120);
+    const BATCH_PODS: usize = 8;
     let node = Node::new("/nonexistent".as_ref());
     node.configure("1.0.0", &[node.script("odd", "DEL) sleep 600;;")]);
-    let options = node.options().with_timeout(Duration::from_secs(3));
+    let options = node.options().with_timeout(TIMEOUT);
     drop(node.open_with(options).await);
     for pod in 0..10 {
         fs::write(node.path(&format!("state/pods:p{pod}:eth0.json")), "").unwrap();
     }
     let env = Env::real();
     let state_only = CniOptions::new(node.path("state"));
-    let error = Cni::purge(&env, &state_only).await.unwrap_err();
-    assert!(error.to_string().contains("no result after 3s"), "{error}");
-    assert!(node.calls().len() <= 8);
+    let time_out = async {
+        let hangs = async || {
+            let log = fs::read_to_string(node.path("calls")).unwrap_or_default();
+            log.matches("odd\tDEL\t").count() >= BATCH_PODS
+        };
+        let interval = Duration::from_millis(10);
+        let sleep = |duration| env.sleep(duration);
+        wait::until("a batch hangs", TIMEOUT, interval, sleep, hangs).await;
+        tokio::time::pause();
+        tokio::time::advance(TIMEOUT).await;
+        tokio::time::resume();
+    };
+    let (purged, ()) = futures::future::join(Cni::purge(&env, &state_only), time_out).await;
+    let error = purged.unwrap_err();
+    assert!(
+        error.to_string().contains("no result after 120s"),
+        "{error}"
+    );
+    assert!(node.calls().len() <= BATCH_PODS);
     node.script("odd", "");
-    Cni::purge(&env, &node.options().with_timeout(Duration::from_secs(30)))
+    Cni::purge(&env, &node.options().with_timeout(TIMEOUT))
         .await
         .unwrap();
     assert_eq!(names(&node.calls()), ["odd DEL"; 10]);

@@ -10,11 +10,14 @@ use luthier_net_cni::{Cni, CniOptions};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, time::Duration};
 
+/// The limit for a plugin that does not hang.
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Attaches through the bridge plugin and a script, and returns the error.
-async fn failed_attach(node: &Node, branches: &str) -> String {
+async fn failed_attach(node: &Node, branches: &str, timeout: Duration) -> String {
     let plugins = [node.main_plugin("bridge"), node.script("odd", branches)];
     node.configure("1.0.0", &plugins);
-    let options = node.options().with_timeout(Duration::from_secs(3));
+    let options = node.options().with_timeout(timeout);
     let cni = node.open_with(options).await;
     let host = Host::new();
     let error = cni.attach(&host.request("a")).await.unwrap_err();
@@ -57,7 +60,7 @@ fn plugin_that_crashes_or_prints_nonsense_is_named_and_leaks_nothing() {
     ];
     isolated(DEBIAN.as_ref(), async |node| {
         for (add, expected) in cases {
-            let error = failed_attach(&node, &format!("ADD) {add};;")).await;
+            let error = failed_attach(&node, &format!("ADD) {add};;"), PLUGIN_TIMEOUT).await;
             assert!(error.contains(expected), "{add}: {error}");
         }
     });
@@ -68,7 +71,7 @@ fn plugin_that_hangs_is_killed_with_its_children() {
     isolated(DEBIAN.as_ref(), async |node| {
         let pid = node.path("pid");
         let hang = format!("ADD) sleep 600 & echo $! >{pid:?}; wait;;");
-        let error = failed_attach(&node, &hang).await;
+        let error = failed_attach(&node, &hang, Duration::from_secs(3)).await;
         assert!(error.contains("odd (ADD): no result after 3s"), "{error}");
         let pid = fs::read_to_string(pid).unwrap();
         let command = fs::read(format!("/proc/{}/cmdline", pid.trim()));

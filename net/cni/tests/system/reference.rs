@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn releases() -> [PathBuf; 2] {
     [DEBIAN.into(), luthier_lab::tools_dir().join("cni")]

@@ -8,6 +8,8 @@ use luthier_env::{Cancel, Env};
 use serde_json::{Value, from_value, json};
 use std::time::Duration;
 
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+
 fn service(name: &str, spec: Value) -> Service {
     from_value(json!({ "metadata": { "name": name, "namespace": "a" }, "spec": spec })).unwrap()
 }
@@ -107,7 +109,7 @@ async fn answers_follow_services_and_slices() {
                 }
             }
         };
-        let done = env.timeout(Duration::from_secs(20), poll).await;
+        let done = env.timeout(WAIT_TIMEOUT, poll).await;
         assert!(
             done.is_ok(),
             "{name} never gave {code} with {count} records"

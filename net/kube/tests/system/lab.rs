@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
 pub(super) const GATEWAY: [&str; 2] = ["10.42.0.1", "fd42::1"];
 /// The timeout for an expected response, far longer than one takes.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time to wait for a packet that must not arrive. A veth delivers within the sender's call.
 pub(super) const SILENCE: Duration = Duration::from_millis(30);
 

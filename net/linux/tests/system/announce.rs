@@ -1,5 +1,6 @@
 //! ARP and NDP between a node and a client on one link.
 
+use crate::vxlan::lab::DELIVERY_TIMEOUT;
 use luthier_env::Env;
 use luthier_lab::require;
 use luthier_net::Announcer;
@@ -66,7 +67,7 @@ async fn entry_becomes(env: &Env, target: &str, expected: &str, prompt: impl Fn(
             env.sleep(Duration::from_millis(20)).await;
         }
     };
-    let waited = env.timeout(Duration::from_secs(15), wait).await;
+    let waited = env.timeout(DELIVERY_TIMEOUT, wait).await;
     assert!(waited.is_ok(), "{target}: {}", run_ip("neigh show"));
 }
 

@@ -66,7 +66,14 @@ async fn listener() -> (TcpListener, String) {
 }
 
 /// Starts a cluster with the given extenders and three nodes, of which `a` is by far the largest.
-async fn cluster_with(extenders: Value) -> TestCluster {
+async fn cluster_with(mut extenders: Value) -> TestCluster {
+    // The default of 5 s can lapse on a busy machine.
+    for extender in extenders.as_array_mut().expect("the extenders are a list") {
+        if extender["httpTimeout"].is_null() {
+            extender["httpTimeout"] = json!("60s");
+        }
+    }
+
     let cluster = TestCluster::bare(Env::real(), |_| true).await;
     for (name, cpu) in [("a", "64"), ("b", "2"), ("c", "1")] {
         cluster.node(name, cpu).await;

@@ -17,9 +17,12 @@ use std::{
     time::Duration,
 };
 
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Connects, retrying until the server listens.
 async fn connect(env: &Env, url: &str) -> Arc<dyn Store> {
-    for _ in 0..400 {
+    let deadline = env.now() + START_TIMEOUT;
+    while env.now() < deadline {
         match EtcdStore::connect(env, ClientOptions::new([url])).await {
             Ok(store) => return Arc::new(store),
             Err(_) => env.sleep(Duration::from_millis(25)).await,

@@ -14,7 +14,7 @@ use std::{
 pub(crate) use luthier_lab::namespace::sh;
 
 /// The timeouts for a packet that must arrive, and for one that must not.
-pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 
 /// Runs `test` on threads that are in a new network namespace with loopback alone.

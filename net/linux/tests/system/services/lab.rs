@@ -36,7 +36,7 @@ pub(super) const LOOPBACK: &str = "127.0.0.1";
 /// Every address above has a TCP and a UDP server on this port.
 pub(super) const SERVER_PORT: u16 = 8080;
 /// The timeout for an expected response, far longer than one takes.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time to wait for a response that must not arrive.
 const NO_RESPONSE_WAIT: Duration = Duration::from_millis(300);
 

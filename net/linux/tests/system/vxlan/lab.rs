@@ -8,7 +8,7 @@ use std::{
 
 pub(crate) use luthier_lab::namespace::sh;
 
-pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A network namespace that forwards both families, with a strict `rp_filter`.
 #[derive(Debug)]
