@@ -85,3 +85,7 @@ pub use tokens::{JoinTokens, TokenInfo, authority_pem};
 
 /// The namespace of the objects that represent tokens and servers.
 const NAMESPACE: &str = "kube-system";
+
+/// The limit of a test's wait in real time. Only a hang reaches it.
+#[cfg(test)]
+const HANG_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);

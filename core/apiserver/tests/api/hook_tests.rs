@@ -418,7 +418,8 @@ async fn component_is_healthy_while_its_lease_is_held() {
     assert_eq!(of(&scheduler), json!(["scheduler", "False"]));
 }
 
-#[tokio::test]
+/// The clock is paused, because a slow poll would move the small write to a thread too.
+#[tokio::test(start_paused = true)]
 async fn hook_sees_a_small_write_on_the_runtime_and_a_large_one_on_another_thread() {
     let runtime = std::thread::current().id();
     let env = Env::real();

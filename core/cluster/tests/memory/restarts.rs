@@ -12,7 +12,7 @@ use std::{net::Ipv4Addr, path::Path, time::Duration};
 const RESTARTS: usize = 4;
 /// Room for tokio's pool of threads, whose size varies. A running cluster has about 8 MB.
 const MAX_GROWTH_BYTES: usize = 64 << 10;
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
 fn stopped_server_and_worker_free_their_memory() -> Result {

@@ -1,5 +1,6 @@
 //! `luthier::admin`, against real servers on loopback.
 
+use crate::fixtures::HANG_TIMEOUT;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use luthier::{
@@ -27,7 +28,7 @@ async fn invited_learner_is_listed_promoted_and_removed() -> Result {
     let first = server(&temp.path().join("a")).start().await?;
     let members = first.members();
     assert_eq!(members.list().await?, []);
-    let invitation = first.invite_server(Some(secs(60))).await?;
+    let invitation = first.invite_server(Some(secs(3600))).await?;
     let own = members.list().await?[0].id;
     let refused = members.remove(own).await.unwrap_err();
     assert!(refused.to_string().contains("only voting"), "{refused}");
@@ -50,7 +51,7 @@ async fn invited_learner_is_listed_promoted_and_removed() -> Result {
             }
         }
     };
-    let learner = env.timeout(secs(60), listed).await??;
+    let learner = env.timeout(HANG_TIMEOUT, listed).await??;
     assert!(!learner.votes && !learner.leads);
     members.promote(learner.id).await?;
     assert!(members.list().await?.iter().all(|member| member.votes));

@@ -5,8 +5,11 @@ use kube::api::{AttachParams, ObjectMeta};
 use luthier::testing::{Result, TestCluster};
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::fmt::Debug;
+use std::{fmt::Debug, time::Duration};
 use tokio::io::AsyncReadExt;
+
+/// The limit of a wait in real time. Only a hang reaches it.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns a pod with one container. `spec` is merged into its spec, field by field.
 pub(crate) fn pod(name: &str, image: &str, spec: Value) -> Pod {

@@ -1,10 +1,10 @@
 //! The cluster under an ordinary runtime, and on a port.
 
-use crate::fixtures::{assert_fails, config_map, exec, has, pod};
+use crate::fixtures::{HANG_TIMEOUT, assert_fails, config_map, exec, has, pod};
 use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{Api, Config, config::Kubeconfig};
-use luthier::testing::{Result, Served, TestCluster, is_pod_ready, secs};
+use luthier::testing::{Result, Served, TestCluster, is_pod_ready};
 use serde_json::json;
 use std::time::Duration;
 use tokio::{
@@ -54,7 +54,7 @@ async fn dropping_the_last_handle_ends_every_task() -> Result {
             tokio::task::yield_now().await;
         }
     };
-    let ended = env.timeout(secs(10), ended).await;
+    let ended = env.timeout(HANG_TIMEOUT, ended).await;
     assert!(ended.is_ok(), "{} tasks are left", tasks());
     assert!(TcpStream::connect(address).await.is_err());
     Ok(())

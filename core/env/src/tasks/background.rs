@@ -130,18 +130,22 @@ mod tests {
         assert_eq!(priority % (1 << CLASS_SHIFT), 7);
     }
 
-    #[tokio::test]
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "simulates a machine that is never idle"
-    )]
+    #[tokio::test(start_paused = true)]
     async fn starved_work_continues_at_normal_priority() {
         let env = Env::real();
-        let slow = || {
-            std::thread::sleep(STARVATION_THRESHOLD);
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let starved = env.background(move || {
+            released.recv().unwrap_err();
             is_idle_class()
+        });
+        let starve = async {
+            env.sleep(STARVATION_THRESHOLD + Duration::from_millis(1))
+                .await;
+            drop(release);
         };
-        assert_eq!(env.background(slow).await, Ok(true));
-        assert_eq!(env.background(slow).await, Ok(false));
+
+        let (was_idle, ()) = tokio::join!(starved, starve);
+        assert_eq!(was_idle, Ok(true));
+        assert_eq!(env.background(is_idle_class).await, Ok(false));
     }
 }

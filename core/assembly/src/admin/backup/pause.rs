@@ -189,19 +189,59 @@ fn is_running(process: &Path) -> bool {
 #[cfg(target_os = "linux")]
 mod tests {
     use super::*;
-    use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+    use crate::admin::HANG_TIMEOUT;
+    use luthier_env::Env;
+    use nix::{
+        sys::wait::{WaitPidFlag, WaitStatus, waitpid},
+        unistd::getpgid,
+    };
 
-    #[test]
-    fn watchdog_ends_a_pause_at_its_limit_and_when_its_input_closes() {
-        for (limit_seconds, closes_input) in [(2, false), (600, true)] {
+    const LIMIT_SECONDS: u64 = 3600;
+
+    /// Returns the process that sleeps for the limit, once the watchdog has read all its input.
+    fn timer_of(watchdog: &Child) -> Option<Pid> {
+        let group = Pid::from_raw(watchdog.id().cast_signed());
+        let read = |pid: Pid, name: &str| {
+            fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default()
+        };
+        let command = format!("sleep\0{LIMIT_SECONDS}\0");
+        let timer = fs::read_dir("/proc")
+            .unwrap()
+            .flatten()
+            .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
+            .map(Pid::from_raw)
+            .filter(|pid| getpgid(Some(*pid)) == Ok(group))
+            .find(|pid| read(*pid, "cmdline").ends_with(&command))?;
+        read(group, "stat").contains(") S ").then_some(timer)
+    }
+
+    /// Ends the watchdog's sleep early. A short limit could lapse before the pause has begun.
+    async fn skip_to_limit(watchdog: &Child) {
+        let env = Env::real();
+        let deadline = env.now() + HANG_TIMEOUT;
+        loop {
+            if let Some(timer) = timer_of(watchdog) {
+                kill(timer, Signal::SIGKILL).unwrap();
+                return;
+            }
+            assert!(env.now() < deadline, "nothing sleeps for the limit");
+            env.sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn watchdog_ends_a_pause_at_its_limit_and_when_its_input_closes() {
+        for closes_input in [false, true] {
             let mut writer = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
             let pid = Pid::from_raw(writer.id().cast_signed());
-            let mut pause = Pause::new(Duration::from_secs(limit_seconds)).unwrap();
+            let mut pause = Pause::new(Duration::from_secs(LIMIT_SECONDS)).unwrap();
             pause.stop(pid).unwrap();
             waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
 
             if closes_input {
                 pause.watchdog.stdin = None;
+            } else {
+                skip_to_limit(&pause.watchdog).await;
             }
 
             let status = waitpid(pid, Some(WaitPidFlag::WCONTINUED));

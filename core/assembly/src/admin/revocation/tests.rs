@@ -1,8 +1,8 @@
 use super::*;
-use crate::{ControlPlane, Join};
+use crate::{ControlPlane, Join, admin::HANG_TIMEOUT};
 use futures::StreamExt;
 use luthier_store::StoreExt;
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
 async fn start(env: &Env, dir: &Path) -> ControlPlane {
     let builder = ControlPlane::builder(env.clone()).data_dir(dir.join("server"));
@@ -42,7 +42,7 @@ async fn revoked_certificate_stays_rejected_after_a_restart_and_a_new_join_of_it
     let watch = nodes.watch(&Default::default(), "0").await.unwrap();
 
     assert!(cluster.revoke_node("n1").await.unwrap().was_registered);
-    let ended = env.timeout(Duration::from_secs(5), watch.count()).await;
+    let ended = env.timeout(HANG_TIMEOUT, watch.count()).await;
     ended.expect("the open watch should end");
     old.renew_if(&env, &joined, |_| true).await.unwrap_err();
     cluster.stop().await;

@@ -4,10 +4,8 @@ use super::{
     start, start_with_web,
     user::{User, block_on, files_of_nodes, is_copy, list, run_to_end, unprivileged},
 };
-use luthier::{
-    env::Env,
-    testing::{Result, secs},
-};
+use crate::fixtures::HANG_TIMEOUT;
+use luthier::{env::Env, testing::Result};
 use nix::{
     sys::signal::{Signal, kill, killpg},
     unistd::Pid,
@@ -70,7 +68,7 @@ fn survivors(among: &[Process]) -> Vec<Process> {
 fn assert_all_end(processes: &[Process]) {
     block_on(async || {
         let env = Env::real();
-        let deadline = env.now() + secs(30);
+        let deadline = env.now() + HANG_TIMEOUT;
         while !survivors(processes).is_empty() && env.now() < deadline {
             env.sleep(Duration::from_millis(10)).await;
         }

@@ -262,6 +262,9 @@ fn bug_of_a_longer_outage_is_not_taken_for_that_of_a_single_failure() {
 fn stall_ends_the_search() {
     static IS_RELEASED: AtomicBool = AtomicBool::new(false);
 
+    // The first start in a process fills the static tables, which must not count as the stall.
+    api_only().run(1, async |c| c.settle().await);
+
     let builder = api_only().with_stall_limit(secs(5));
     let explorer = builder.explore(async |c| {
         c.process("op", Identity::admin(), |client| async move {

@@ -46,6 +46,9 @@ fn panic_in_a_reconcile_fails_the_run_with_the_seed() {
 
 #[test]
 fn controller_that_requeues_without_a_delay_fails_as_a_stall() {
+    // The first start in a process fills the static tables, which must not count as the stall.
+    api_only().run(1, async |c| c.settle().await);
+
     let builder = api_only().with_stall_limit(secs(1));
     let result = run_controller(builder, || Action::requeue(Duration::ZERO));
     assert_failure(result, FailureKind::Stall, &["stood still"]);

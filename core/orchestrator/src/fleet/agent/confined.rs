@@ -164,6 +164,8 @@ mod tests {
     use luthier_sched::PodInfo;
     use std::{panic::AssertUnwindSafe, sync::mpsc};
 
+    const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+
     #[derive(Clone, serde::Serialize, serde::Deserialize)]
     struct Empty;
 
@@ -226,10 +228,17 @@ mod tests {
         driver.start("listen", &Empty).await.unwrap();
         driver.start("block-in-place", &Empty).await.unwrap();
         driver.list().await.unwrap();
+
+        tokio::time::pause();
         let error = driver.stop("block").await.unwrap_err();
         assert!(error.to_string().contains("still blocks"), "{error}");
 
+        // A blocking task holds the paused clock, so the thread may take any time to return.
+        let (_hold, held) = mpsc::channel::<()>();
         drop(release);
-        driver.stop("block").await.unwrap();
+        luthier_env::select! {
+            _ = env.blocking(move || held.recv_timeout(HANG_TIMEOUT)) => panic!("the stop hangs"),
+            stopped = driver.stop("block") => stopped.unwrap(),
+        }
     }
 }
