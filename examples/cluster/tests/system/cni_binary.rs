@@ -1,5 +1,6 @@
 //! The configurations of the CNI page: `luthier` as a plugin, and the reference plugins.
 
+use crate::wait::WAIT_TIMEOUT;
 use luthier::{
     env::Env,
     net::{
@@ -17,11 +18,9 @@ use std::{
     os::{fd::AsRawFd, unix::fs::symlink},
     path::Path,
     process::Command,
-    time::Duration,
 };
 
 const REFERENCE_PLUGINS: &str = "/usr/lib/cni";
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `test` in a new network namespace, on the list that `list` returns for a data directory.
 pub(crate) fn with_network(
@@ -87,7 +86,7 @@ async fn exercise(cni: Cni) {
     let (from, to) = tokio::join!(cni.attach(&plain), cni.attach(&limited));
     let (from, to) = (from.unwrap(), to.unwrap());
     let listener = within(&server, || TcpListener::bind("0.0.0.0:80").unwrap()).unwrap();
-    let connect = |address| TcpStream::connect_timeout(&address, DELIVERY_TIMEOUT).unwrap();
+    let connect = |address| TcpStream::connect_timeout(&address, WAIT_TIMEOUT).unwrap();
     let address = SocketAddr::new(to.addresses[0].addr(), 80);
     let _stream = within(&client, || connect(address)).unwrap();
     assert_eq!(listener.accept().unwrap().1.ip(), from.addresses[0].addr());

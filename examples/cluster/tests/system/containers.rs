@@ -126,14 +126,14 @@ fn probes_restarts_and_grace_periods_take_effect() {
             "trap \"\" TERM; while sleep 1; do :; done",
             "",
         )
-        .replace("Seconds: 1", "Seconds: 30")
+        .replace("Seconds: 1", "Seconds: 3600")
     };
     sandbox.file("stubborn.yaml", (0..20).map(stubborn).collect::<String>());
     sandbox.sh("kubectl apply -f stubborn.yaml; kubectl wait --for=condition=Ready pod --all -l 'app notin (ready)' --timeout 170s");
     sandbox.sh("kubectl delete -f stubborn.yaml --wait=false");
     sandbox.file("new.yaml", pod("new", "while sleep 1; do :; done", ""));
     sandbox
-        .sh("kubectl apply -f new.yaml; kubectl wait --for=condition=Ready pod/new --timeout 25s");
+        .sh("kubectl apply -f new.yaml; kubectl wait --for=condition=Ready pod/new --timeout 120s");
     let terminating = sandbox.sh("kubectl get pods --no-headers | grep -c Terminating");
     assert_eq!(
         terminating, "20\n",

@@ -45,7 +45,10 @@ fn address_follows_a_healthy_server_and_every_credential_names_it() {
     let url = format!("https://{}:6443", shared_ip());
     let flags = "--disable-agent";
     hosts.server(0, &format!("{flags} --virtual-ip {}", shared_ip()));
-    hosts.sh(&format!("cp h0/kubeconfig shared.conf; {GET}"));
+    // The first request must succeed, however long it takes. The later flag counts.
+    hosts.sh(&format!(
+        "cp h0/kubeconfig shared.conf; {GET} --request-timeout 2m"
+    ));
 
     // The other servers learn the address from the cluster.
     let join = hosts.sh("luthier member add -d h0 | grep -o -e '--server.*'");

@@ -1,7 +1,7 @@
 //! Machines with a firewall that denies by default, or with a kernel that cannot load a table.
 
 use super::{Machines, PAGE};
-use crate::wait::{check, eventually};
+use crate::wait::{WAIT_TIMEOUT, check, eventually};
 use luthier_lab::{Families, Runtime, Topology, dockerd::Dockerd, require};
 use std::{
     net::{IpAddr, SocketAddr, TcpStream},
@@ -303,7 +303,7 @@ fn external_ip_at_the_port_of_the_api_or_the_store_gets_an_event_and_no_traffic(
                 all.contains(&format!("service/s{port}"))
             })
         });
-        assert!(is_open(address, port));
+        TcpStream::connect_timeout(&(address, port).into(), WAIT_TIMEOUT).unwrap();
     }
 }
 

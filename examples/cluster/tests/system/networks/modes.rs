@@ -336,12 +336,12 @@ fn local_traffic_policy_keeps_the_client_address(testbed: &Testbed, case: &Case,
 fn proxies_report_their_health(testbed: &Testbed) {
     for host in HOSTS {
         let address = testbed.cluster.addresses(host)[0];
-        let stream = Client::outside(testbed).connect((address, 10256));
-        let (status, body) = get(stream.unwrap(), "/healthz").unwrap();
+        let stream = Client::outside(testbed).open((address, 10256));
+        let (status, body) = get(stream, "/healthz").unwrap();
         assert!(status == 200 && body.contains("lastUpdated"), "{body}");
 
-        let stream = Client::node(testbed, host).connect(([127, 0, 0, 1], 10249));
-        let mode = get(stream.unwrap(), "/proxyMode").unwrap();
+        let stream = Client::node(testbed, host).open(([127, 0, 0, 1], 10249));
+        let mode = get(stream, "/proxyMode").unwrap();
         assert_eq!(mode, (200, "nftables".to_owned()));
     }
 }
@@ -377,7 +377,7 @@ fn further_service_cidr_is_served_and_cuts_no_node_off(
         }
     }
     for host in HOSTS {
-        Client::node(testbed, host).connect((server, 6443)).unwrap();
+        Client::node(testbed, host).open((server, 6443));
     }
 }
 

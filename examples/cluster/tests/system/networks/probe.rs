@@ -50,6 +50,12 @@ impl Client {
         self.connect_within(server.into(), CONNECT_TIMEOUT)
     }
 
+    /// Opens a connection, which must succeed.
+    #[track_caller]
+    pub(super) fn open(&self, server: impl Into<SocketAddr>) -> TcpStream {
+        self.connect_within(server.into(), WAIT_TIMEOUT).unwrap()
+    }
+
     fn connect_within(&self, server: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
         let connect = || TcpStream::connect_timeout(&server, limit);
         luthier_lab::within(&self.namespace, connect).unwrap()

@@ -3,7 +3,7 @@
 use super::Workstation;
 use crate::{
     applications::nginx,
-    wait::{check, eventually},
+    wait::{WAIT_TIMEOUT, check, eventually},
 };
 use luthier_lab::{User, manual::block};
 use std::{
@@ -65,8 +65,9 @@ fn await_page(what: &str, fetch: impl Fn() -> String) {
 fn forwarded(pod: &str, port: u16) -> String {
     format!(
         "coproc kubectl port-forward {pod} 18080:{port}; read -r _ <&${{COPROC[0]}}
-        {}; kill $COPROC_PID",
-        get("127.0.0.1:18080")
+        timeout {} busybox wget -qO- http://127.0.0.1:18080 2>/dev/null || echo failed
+        kill $COPROC_PID",
+        WAIT_TIMEOUT.as_secs()
     )
 }
 

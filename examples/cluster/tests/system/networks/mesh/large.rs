@@ -41,7 +41,7 @@ const NETWORK_STATE: &str = "ip -o link | cut -d: -f2; ip -4 route show table al
     ip rule; ip -6 rule; nft list ruleset";
 
 fn assert_large_page_arrives(client: &Pod, server: &Pod) {
-    let (_, page) = get(client.connect(server.http()).unwrap(), "/large").unwrap();
+    let (_, page) = get(client.open(server.http()), "/large").unwrap();
     assert_eq!(page.len(), LARGE_BYTES);
 }
 
