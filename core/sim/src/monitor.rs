@@ -73,6 +73,10 @@ impl Monitor {
         state.thread = thread.map(|path| PathBuf::from("/proc").join(path));
     }
 
+    pub(crate) fn is_attached(&self) -> bool {
+        self.lock().runtime.is_some()
+    }
+
     /// Releases the runtime, whose callbacks own this monitor.
     pub(crate) fn detach(&self) {
         let runtime = self.lock().runtime.take();

@@ -94,6 +94,11 @@ impl<'a> Watchdog<'a> {
         if self.ended.recv_timeout(SAMPLE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return None;
         }
+        if !self.monitor.is_attached() {
+            // The thread has run none of the history yet, and may be waiting for a processor.
+            return Some(Duration::ZERO);
+        }
+
         self.peak_tasks = self.peak_tasks.max(self.monitor.live_tasks());
         let Some((is_blocked, total)) = self.monitor.thread().and_then(|dir| usage(&dir)) else {
             // Without /proc there is only real time.
@@ -115,4 +120,17 @@ fn usage(thread: &Path) -> Option<(bool, Duration)> {
     let ticks = |index: usize| fields.get(index)?.parse::<u32>().ok();
     let total = TICK * ticks(11)? + TICK * ticks(12)?;
     Some((fields[0] == "S", total))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_before_the_simulation_starts_is_not_counted() {
+        let monitor = Monitor::new(1);
+        let (_running, ended) = std::sync::mpsc::channel();
+        let mut watchdog = Watchdog::new(&monitor, ended, None);
+        assert_eq!(watchdog.sample(), Some(Duration::ZERO));
+    }
 }

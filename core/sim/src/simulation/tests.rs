@@ -63,10 +63,8 @@ fn endless_history_fails_by_default_but_a_long_sleep_does_not() {
 
 #[test]
 fn self_waking_task_fails_as_a_stall() {
-    let (start, started) = mpsc::channel::<()>();
-    let history = async move |sim: Sim| {
+    let failure = impatient().try_run(async |sim| {
         sim.env.sleep(SECOND).await;
-        start.send(()).unwrap();
         let spin = async {
             loop {
                 tokio::task::yield_now().await;
@@ -74,22 +72,8 @@ fn self_waking_task_fails_as_a_stall() {
         };
         sim.env.spawn::<()>("spin", spin).detach();
         sim.env.sleep(SECOND).await;
-    };
-    let monitor = Arc::new(Monitor::new(impatient().seed));
-    let inside = monitor.clone();
-    let (running, ended) = mpsc::channel();
-    let thread = new_thread().spawn(move || {
-        let _running = running;
-        impatient().simulate(&inside, history)
     });
-
-    // The watchdog begins only now, or it could take a slow start for the stall.
-    started.recv().unwrap();
-    let mut watchdog = Watchdog::new(&monitor, ended, impatient().stall_limit);
-    assert!(watchdog.watch().is_some());
-
-    let failure = thread.unwrap().join().unwrap().unwrap_err();
-    monitor.detach();
+    let failure = failure.unwrap_err();
     assert_eq!(failure.kind(), FailureKind::Stall);
     assert_eq!(failure.elapsed(), SECOND);
 }
