@@ -5,13 +5,9 @@ use futures::AsyncReadExt as _;
 use http::Request;
 use kube::{Client, Config};
 use luthier_env::{Env, error_chain};
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    thread,
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, Ordering::Relaxed},
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
@@ -46,25 +42,7 @@ async fn server(response: &'static str) -> (String, Arc<AtomicU32>) {
     (url, count)
 }
 
-/// Keeps the paused clock from jumping to a timeout while bytes are in the kernel. It moves in small
-/// steps instead, and a stall of any length costs a probe only one of them.
-async fn step_clock() {
-    const REAL_STEP: Duration = Duration::from_millis(1);
-    const VIRTUAL_STEP: Duration = Duration::from_millis(5);
-
-    let env = Env::real();
-    while env
-        .blocking(|| thread::park_timeout(REAL_STEP))
-        .await
-        .is_ok()
-    {
-        env.sleep(VIRTUAL_STEP).await;
-    }
-}
-
 fn client(servers: [String; 2]) -> Client {
-    Env::real().spawn("clock", step_clock()).detach();
-
     let mut config = Config::new(servers[0].parse().unwrap());
     config.root_cert = Some(vec![]);
     Failover::new(&Env::real(), config, &servers, None)
@@ -72,8 +50,9 @@ fn client(servers: [String; 2]) -> Client {
         .client()
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn write_that_got_no_connection_goes_to_the_next_server() {
+    luthier_lab::pace_clock!();
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let (live, received) = server(COMPLETE).await;
@@ -83,8 +62,9 @@ async fn write_that_got_no_connection_goes_to_the_next_server() {
     assert_eq!(received.load(Relaxed), 1);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn of_the_requests_to_a_silent_server_only_the_read_is_sent_again() {
+    luthier_lab::pace_clock!();
     let ((silent, first), (live, second)) = (server("").await, server(COMPLETE).await);
     let client = client([silent, live]);
     let send = |request: http::request::Builder| client.request_text(request.body(vec![]).unwrap());
@@ -100,8 +80,9 @@ async fn of_the_requests_to_a_silent_server_only_the_read_is_sent_again() {
     assert_eq!((first.load(Relaxed), second.load(Relaxed)), (3, 1));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn watch_on_an_abandoned_server_ends_with_an_error() {
+    luthier_lab::pace_clock!();
     let client = client([server(UNFINISHED).await.0, server(COMPLETE).await.0]);
     let watch = Request::get("/work?watch=true").body(vec![]).unwrap();
     let mut body = Box::pin(client.request_stream(watch).await.unwrap());
