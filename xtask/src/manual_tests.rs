@@ -24,7 +24,7 @@ fn read(path: impl AsRef<Path>) -> String {
 fn every_code_block_is_claimed_by_a_test() {
     let cluster_tests = read_all(&root().join("examples/cluster/tests"), "rs");
     let other_tests = [
-        "core/cluster/tests/test_cluster/tutorial.rs",
+        "core/cluster/tests/in_process/test_cluster/tutorial.rs",
         "examples/job-pool/tests/pool/demo.rs",
         "xtask/src/dist/check.rs",
         "xtask/src/manual_tests.rs",

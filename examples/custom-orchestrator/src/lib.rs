@@ -27,7 +27,7 @@
 //! `cargo run -p luthier-example-custom-orchestrator` prints such a history.
 //!
 //! `scheduler.rs` and `network.rs` are the shortest implementations, and `simulation.rs` connects
-//! the parts. `tests/contracts.rs` runs the contract tests for the store, scheduler, runtime and
+//! the parts. `tests/in_process` runs the contract tests for the store, scheduler, runtime and
 //! network. Do the same for your own implementation.
 
 mod agent;

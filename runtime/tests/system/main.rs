@@ -2,15 +2,17 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod cdi;
-#[path = "../support/clauses.rs"]
+#[path = "../host/clauses.rs"]
 mod clauses;
 mod daemons;
 mod limits;
 mod mounts;
 mod pod_cgroups;
 // These need nothing, but `unprivileged` runs them from this executable.
-#[path = "../process.rs"]
+#[path = "../host/process.rs"]
 mod process;
+#[path = "../host/test_node.rs"]
+mod test_node;
 mod unprivileged;
 
 use clauses::{assert_fault_is_detected, assert_process_runtime_passes, shell_fixture};

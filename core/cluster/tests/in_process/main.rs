@@ -27,6 +27,7 @@ mod joining;
 mod orchestrator;
 mod scale;
 mod server;
+mod test_cluster;
 mod worker;
 
 /// Runs a cluster of `nodes` simulated nodes until a Deployment of `replicas` is available, and

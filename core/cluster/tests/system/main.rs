@@ -2,6 +2,6 @@
 
 mod containers;
 #[expect(dead_code, reason = "`test_cluster` uses the rest")]
-#[path = "../test_cluster/fixtures.rs"]
+#[path = "../in_process/test_cluster/fixtures.rs"]
 mod fixtures;
 mod sandbox;

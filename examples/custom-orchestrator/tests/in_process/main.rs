@@ -1,0 +1,4 @@
+//! Tests of the orchestrator and of its parts.
+
+mod contracts;
+mod simulation;
