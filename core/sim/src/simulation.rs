@@ -11,6 +11,7 @@ use std::{
     future::poll_fn,
     io::Write,
     panic::resume_unwind,
+    pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed, mpsc},
     task::Poll,
     thread,
@@ -23,6 +24,12 @@ const STACK_BYTES: usize = 16 << 20;
 const ABANDON_GRACE: Duration = Duration::from_secs(1);
 /// 2026-01-01T00:00:00Z, as in [`Env::simulated`].
 const DEFAULT_START: WallTime = WallTime(1_767_225_600_000_000_000);
+
+/// A history without its own type. The thread and the runtime around it are large, and would
+/// otherwise be compiled again for every test.
+type History<'a, T> = Box<dyn FnOnce(Sim) -> Pin<Box<dyn Future<Output = T> + 'a>> + Send + 'a>;
+/// The body of a simulation's thread, which is boxed for the same reason.
+type Work<'a, T> = Box<dyn FnOnce(&Arc<Monitor>) -> Result<T, Failure> + Send + 'a>;
 
 /// The environment and network of a running simulation.
 #[derive(Clone, Debug)]
@@ -45,8 +52,9 @@ pub struct Sim {
 /// the caller, so then the process is aborted. [`Simulation::run`] only panics.
 #[track_caller]
 pub fn run<T: Send>(seed: u64, history: impl AsyncFnOnce(Sim) -> T + Send) -> T {
+    let history = warning(boxed(history));
     let simulation = Simulation::new(seed);
-    simulation.run_borrowing(|monitor| simulation.simulate(monitor, warning(history)))
+    simulation.run_borrowing(Box::new(|monitor| simulation.simulate(monitor, history)))
 }
 
 /// Runs `history` as [`run`] does, but goes on after a task panics, and returns the message of the
@@ -59,11 +67,12 @@ pub fn run_reporting_panics<T: Send>(
     seed: u64,
     history: impl AsyncFnOnce(Sim) -> T + Send,
 ) -> (T, Option<String>) {
+    let history = warning(boxed(history));
     let simulation = Simulation::new(seed).with_ignored_panic("");
-    simulation.run_borrowing(|monitor| {
-        let (result, panic) = first_panic(|| simulation.simulate(monitor, warning(history)));
+    simulation.run_borrowing(Box::new(|monitor| {
+        let (result, panic) = first_panic(|| simulation.simulate(monitor, history));
         Ok((result?, panic))
-    })
+    }))
 }
 
 /// A simulation with its limits.
@@ -165,20 +174,25 @@ impl Simulation {
         self,
         history: impl AsyncFnOnce(Sim) -> T + Send + 'static,
     ) -> Result<T, Failure> {
+        self.run_detachable(boxed(history))
+    }
+
+    fn run_detachable<T: Send + 'static>(self, history: History<'static, T>) -> Result<T, Failure> {
         let monitor = Arc::new(Monitor::new(self.seed));
         let (running, ended) = mpsc::channel();
         let mut watchdog = Watchdog::new(&monitor, ended, self.stall_limit);
         let inside = monitor.clone();
         let thread = new_thread().spawn(move || {
             let _running = running;
-            self.simulate(&inside, async |sim: Sim| {
+            let history = boxed(async |sim: Sim| {
                 let network = sim.network.clone();
                 let result = history(sim).await;
                 if let Some(message) = unused_node(&network) {
                     inside.fail(FailureKind::UnusedNode, message);
                 }
                 result
-            })
+            });
+            self.simulate(&inside, history)
         });
         let thread = thread.expect("the system should start a thread");
         if let Some(failure) = watchdog.watch()
@@ -193,10 +207,7 @@ impl Simulation {
     }
 
     #[track_caller]
-    fn run_borrowing<T: Send>(
-        &self,
-        work: impl FnOnce(&Arc<Monitor>) -> Result<T, Failure> + Send,
-    ) -> T {
+    fn run_borrowing<T: Send>(&self, work: Work<'_, T>) -> T {
         let monitor = Arc::new(Monitor::new(self.seed));
         let (running, ended) = mpsc::channel();
         let mut watchdog = Watchdog::new(&monitor, ended, self.stall_limit);
@@ -228,11 +239,7 @@ impl Simulation {
     }
 
     /// Runs `history` on this thread, which must be a fresh one.
-    fn simulate<T>(
-        &self,
-        monitor: &Arc<Monitor>,
-        history: impl AsyncFnOnce(Sim) -> T,
-    ) -> Result<T, Failure> {
+    fn simulate<T>(&self, monitor: &Arc<Monitor>, history: History<'_, T>) -> Result<T, Failure> {
         // The retry delays of kube-runtime come from this thread's generator.
         fastrand::seed(self.seed);
         let start = self.start();
@@ -246,10 +253,10 @@ impl Simulation {
             let env = Env::simulated_at(self.seed, start);
             let network = Network::new(env.node("network", None));
             let mut deadline = self.time_limit.map(|limit| (limit, env.sleep(limit)));
-            let mut history = Box::pin(history(Sim {
+            let mut history = history(Sim {
                 env: env.clone(),
                 network,
-            }));
+            });
             let result = poll_fn(|cx| {
                 monitor.notify(cx.waker());
                 if let Some(failure) = monitor.failure() {
@@ -339,16 +346,20 @@ fn new_thread() -> thread::Builder {
     builder.stack_size(STACK_BYTES)
 }
 
+fn boxed<'a, T>(history: impl AsyncFnOnce(Sim) -> T + Send + 'a) -> History<'a, T> {
+    Box::new(|sim| Box::pin(async move { history(sim).await }))
+}
+
 /// Extends `history` to print a warning about a network fault that had no effect.
-fn warning<T>(history: impl AsyncFnOnce(Sim) -> T) -> impl AsyncFnOnce(Sim) -> T {
-    async move |sim: Sim| {
+fn warning<'a, T: 'a>(history: History<'a, T>) -> History<'a, T> {
+    boxed(async move |sim: Sim| {
         let network = sim.network.clone();
         let result = history(sim).await;
         if let Some(message) = unused_node(&network) {
             eprintln!("warning: {message}");
         }
         result
-    }
+    })
 }
 
 fn unused_node(network: &Network) -> Option<String> {
