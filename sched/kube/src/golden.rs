@@ -96,7 +96,7 @@ fn framework(case: &Value) -> Result<Framework, String> {
 }
 
 fn read<T: serde::de::DeserializeOwned>(value: &Value) -> Result<T, String> {
-    T::deserialize(value).map_err(|e| e.to_string())
+    serde_json::from_value(value.clone()).map_err(|e| e.to_string())
 }
 
 fn list<T: serde::de::DeserializeOwned>(value: &Value) -> Result<Vec<T>, String> {
