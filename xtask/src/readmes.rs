@@ -45,7 +45,7 @@ fn render(package: &Value) -> String {
     let mut dependencies = package["dependencies"].as_array().into_iter().flatten();
     if dependencies.any(|d| d["name"] == "k8s-openapi" && d["kind"].is_null()) {
         let advice = "A program that uses its Kubernetes types must enable one version feature of \
-                      `k8s-openapi`, such as `latest`.";
+                      `k8s-openapi`, such as `v1_36`.";
         paragraphs.push(advice.to_owned());
     }
 
