@@ -10,9 +10,13 @@ permissions:
 
 jobs:
   full:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [merge, api, dependents, assertions, seeds, large]
     uses: ./.github/workflows/run.yml
     with:
-      command: cargo install --locked cargo-semver-checks && cargo xtask test --full
+      command: cargo install --locked cargo-semver-checks && cargo xtask test --full ${{ matrix.part }}
 
   advisories:
     uses: ./.github/workflows/run.yml

@@ -27,12 +27,21 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     succeed(tester("debug", &luthier).args(args))
 }
 
-/// Makes a short run with the programs that the test build has left.
+/// Makes a short run in the dev profile.
 pub(crate) fn check(skipped: &mut Vec<String>) -> Outcome {
     if !is_root() {
         skipped.push("the differential test of the controllers: it needs root".into());
         return Ok(());
     }
+
+    let mut build = crate::cargo();
+    build.args([
+        "build",
+        "--workspace",
+        "--bin=luthier",
+        "--bin=luthier-bench",
+    ]);
+    succeed(build.current_dir(root()))?;
     succeed(tester("debug", &root().join("target/debug/luthier")).args(SHORT_RUN))
 }
 

@@ -3,6 +3,8 @@
 mod background;
 mod bench;
 mod changes;
+#[cfg(test)]
+mod ci_tests;
 mod conformance;
 mod contract;
 #[cfg(test)]
@@ -33,6 +35,8 @@ mod scripts;
 mod semver;
 mod simulate;
 mod test;
+#[cfg(test)]
+mod test_repository;
 mod tools;
 mod vm;
 
@@ -45,7 +49,7 @@ type Outcome = Result<(), String>;
 const COMMANDS: &[Command] = &[
     Command(
         "test",
-        "check format, lints, tests and replays; --quick [COMMIT]: only what a change affects; --full: also the long checks",
+        "check format, lints, tests and replays; --quick [COMMIT]: only what a change affects; --full [--list | PART..]: the checks of a release",
         test::run,
     ),
     Command(

@@ -14,9 +14,11 @@ const USAGE: &str = "usage: cargo xtask outside [path | git | packages] [K8S_OPE
                      cargo xtask outside install";
 /// The README's way to depend on Luthier, which each source replaces.
 const README_SOURCE: &str = r#"path = "../luthier/core/cluster""#;
-const README_VERSION_FEATURE: &str = r#"features = ["latest"]"#;
-/// The program of the tutorial whose project has the README's dependencies.
-const TUTORIAL: &str = "core/cluster/examples/tutorials/operator.rs";
+/// The README's version feature of k8s-openapi.
+pub(crate) const README_FEATURE: &str = "v1_36";
+const TUTORIALS: &str = "core/cluster/examples/tutorials";
+/// The programs there whose projects have the README's dependencies.
+const PROGRAMS: [&str; 3] = ["operator.rs", "readme_controller.rs", "readme_embedding.rs"];
 const PACKAGE: &str = "[package]\nname = 'outside'\nedition = '2024'\n[workspace]\n\
                        [profile.dev]\ndebug = false\nincremental = false";
 
@@ -71,13 +73,14 @@ impl Project {
             _ => return Err(USAGE.to_owned()),
         };
         let dependencies = block("dependencies").text;
-        let expected = [README_SOURCE, README_VERSION_FEATURE];
+        let readme_feature = format!("features = [\"{README_FEATURE}\"]");
+        let expected = [README_SOURCE, &readme_feature];
         if let Some(missing) = expected.iter().find(|text| !dependencies.contains(*text)) {
             return Err(format!("the README's dependencies lack `{missing}`"));
         }
         let dependencies = dependencies
             .replace(README_SOURCE, &source)
-            .replace(README_VERSION_FEATURE, &format!("features = ['{feature}']"));
+            .replace(&readme_feature, &format!("features = ['{feature}']"));
         let write = || {
             let manifest = format!("{PACKAGE}\n{dependencies}");
             fs::write(project.0.join("Cargo.toml"), manifest)?;
@@ -85,13 +88,40 @@ impl Project {
             fs::write(project.0.join(".cargo/config.toml"), &config)?;
             fs::copy(root.join("Cargo.lock"), project.0.join("Cargo.lock"))?;
             fs::copy(root.join("README.md"), project.0.join("README.md"))?;
-            fs::create_dir(project.0.join("src"))?;
-            fs::copy(root.join(TUTORIAL), project.0.join("src/main.rs"))?;
+            let programs = project.0.join("src/bin");
+            fs::create_dir_all(&programs)?;
+            for name in PROGRAMS {
+                fs::copy(root.join(TUTORIALS).join(name), programs.join(name))?;
+            }
             let lib = "#![doc = include_str!(\"../README.md\")]\n";
             fs::write(project.0.join("src/lib.rs"), lib)
         };
         write().map_err(|e| format!("{}: {e}", project.0.display()))?;
         Ok(project)
+    }
+
+    /// Creates a project without code, which enables one feature of the facade.
+    pub(crate) fn with_only(feature: &str) -> Result<Self, String> {
+        let project = Self::empty()?;
+        let manifest = format!(
+            "{PACKAGE}\n[lib]\npath = 'lib.rs'\n[dependencies.luthier]\npath = '{}'\n\
+             default-features = false\nfeatures = ['{feature}', '{README_FEATURE}']",
+            root().join("core/cluster").display()
+        );
+        let write = || {
+            fs::write(project.0.join("Cargo.toml"), &manifest)?;
+            fs::copy(root().join("Cargo.lock"), project.0.join("Cargo.lock"))?;
+            fs::write(project.0.join("lib.rs"), "")
+        };
+        write().map_err(|e| format!("{}: {e}", project.0.display()))?;
+        Ok(project)
+    }
+
+    /// Returns the command that compiles the programs and their tests, without generating code.
+    pub(crate) fn check(&self) -> Command {
+        let mut cargo = self.cargo();
+        cargo.args(["check", "--quiet", "--all-targets"]);
+        cargo
     }
 
     /// Returns the command that builds the project and runs the examples.

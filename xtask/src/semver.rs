@@ -20,7 +20,7 @@ use std::{
 
 pub(crate) const PROGRAM: &str = "cargo-semver-checks";
 /// The commit of the last release that has no tag.
-const UNTAGGED_RELEASE: &str = "818664f";
+const UNTAGGED_RELEASE: &str = "c3edec1";
 
 /// A published library on one side of the comparison.
 struct Library {

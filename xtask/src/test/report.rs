@@ -1,6 +1,7 @@
 //! The results of the steps, and what they skipped.
 
 use crate::Outcome;
+use luthier_lab::require;
 use std::{
     io::{BufRead, BufReader, Write},
     process::{Command, Stdio},
@@ -36,9 +37,9 @@ impl Report {
             .extend(result.err().map(|why| format!("{name}: {why}")));
     }
 
-    /// Prints what was skipped, and returns the failures. Under CI a skip is one too, or a machine
-    /// without root would pass without the system tests.
-    pub(super) fn summarize(mut self, is_ci: bool) -> Outcome {
+    /// Prints what was skipped, and returns the failures. In CI and for a release a skip is one
+    /// too, or a machine without root would pass without the system tests.
+    pub(super) fn summarize(mut self, is_strict: bool) -> Outcome {
         self.skipped.sort_unstable();
         self.skipped.dedup();
 
@@ -50,11 +51,17 @@ impl Report {
             println!("skipped: nothing");
         }
 
-        if is_ci {
+        // A full disk fails builds and servers with errors that do not name it.
+        if !self.failed.is_empty()
+            && let Err(why) = require::check_free_disk(&std::env::temp_dir())
+        {
+            self.failed.push(format!("a possible cause: {why}"));
+        }
+        if is_strict {
             let avoidable = self.skipped.iter();
             let avoidable = avoidable.filter(|what| !what.starts_with(LACKING_KERNEL));
             self.failed
-                .extend(avoidable.map(|what| format!("CI may not skip {what}")));
+                .extend(avoidable.map(|what| format!("this run may not skip {what}")));
         }
         if self.failed.is_empty() {
             Ok(())
@@ -148,7 +155,7 @@ mod tests {
         assert_eq!(report_that_skips(reason).summarize(false), Ok(()));
         assert_eq!(
             report_that_skips(reason).summarize(true).unwrap_err(),
-            "CI may not skip containers: they need root"
+            "this run may not skip containers: they need root"
         );
     }
 

@@ -1,6 +1,6 @@
 //! The packages that a run checks, and the programs that their system tests need.
 
-use crate::{changes, tools};
+use crate::{changes, process::is_root, tools};
 use std::path::Path;
 
 /// The name of the test target for all that needs root or other programs.
@@ -58,6 +58,8 @@ pub(super) struct Selection {
     pub(super) tested: Vec<String>,
     /// The packages whose system tests run.
     pub(super) system: Vec<String>,
+    /// The packages whose system tests this user cannot run.
+    pub(super) lacking_root: Vec<String>,
 }
 
 impl Selection {
@@ -67,6 +69,7 @@ impl Selection {
             linted: members.into_iter().map(|(name, _)| name).collect(),
             tested: changes::outside_default_members(root)?,
             system: changes::with_test_target(root, SYSTEM_TARGET)?,
+            lacking_root: vec![],
         })
     }
 
@@ -82,6 +85,7 @@ impl Selection {
             linted: affected.clone(),
             tested: affected,
             system,
+            lacking_root: vec![],
         })
     }
 
@@ -100,14 +104,17 @@ impl Selection {
         selected.any(|name| name == "luthier-cli" || name == "luthier-bench")
     }
 
-    /// Removes the system tests that need root, to run or to install their programs, and returns
-    /// their packages.
-    pub(super) fn remove_privileged(&mut self) -> Vec<String> {
+    /// Without root, sets aside the system tests that need it, to run or to install their programs.
+    pub(super) fn for_this_user(mut self) -> Self {
+        if is_root() {
+            return self;
+        }
         let removed = self.system.extract_if(.., |package| {
             let has_programs = programs_of(package).into_iter().all(tools::on_path);
             !(UNPRIVILEGED.contains(&package.as_str()) && has_programs)
         });
-        removed.collect()
+        self.lacking_root = removed.collect();
+        self
     }
 }
 
