@@ -98,8 +98,6 @@ pub mod conditions;
 mod controller;
 mod crds;
 #[cfg(not(test))]
-// Only dependents use it.
-#[cfg(not(test))]
 mod decoders;
 mod discovery;
 mod error;
