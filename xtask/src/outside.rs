@@ -9,6 +9,7 @@ use crate::{
 };
 use luthier_lab::{Daemon, manual::block};
 use std::{fs, path::PathBuf, process::Command};
+use tempfile::TempDir;
 
 const USAGE: &str = "usage: cargo xtask outside [path | git | packages] [K8S_OPENAPI_FEATURE]\n       \
                      cargo xtask outside install";
@@ -132,10 +133,8 @@ impl Project {
     }
 
     fn empty() -> Result<Self, String> {
-        let name = format!("luthier-outside-{}", std::process::id());
-        let directory = std::env::temp_dir().join(name);
-        fs::create_dir(&directory).map_err(|e| format!("{}: {e}", directory.display()))?;
-        Ok(Self(directory))
+        let directory = TempDir::with_prefix("luthier-outside-").map_err(|e| e.to_string())?;
+        Ok(Self(directory.keep()))
     }
 
     /// Returns a cargo command without the checkout's settings.

@@ -1,7 +1,8 @@
 //! The check that `cargo run`, `cargo build` and all tests use one build of each library.
 //!
 //! The name of a library's file has a hash of its features, its profile and its dependencies. So
-//! this compares names, which works whether or not the files exist already.
+//! this compares names, which works whether or not the files exist already. It also reports a
+//! library that is compiled again under the same name, as after a change of a build script's input.
 
 use super::{Settings::Plain, package_flags, selection::Selection, system};
 use crate::{Outcome, process::capture};
@@ -11,8 +12,15 @@ use std::{
     path::Path,
 };
 
-/// The files of each library, by the id of its package.
-type Libraries = BTreeMap<String, BTreeSet<String>>;
+/// The libraries of a command, by the ids of their packages.
+type Libraries = BTreeMap<String, Library>;
+
+#[derive(Debug, Default)]
+struct Library {
+    /// The paths of its files, without their extensions.
+    stems: BTreeSet<String>,
+    was_compiled: bool,
+}
 
 pub(super) fn check(packages: &Selection) -> Outcome {
     let test = ["test", "--no-run"];
@@ -70,8 +78,9 @@ fn libraries(messages: &str) -> Libraries {
         for file in files.filter_map(Value::as_str) {
             if Path::new(file).with_file_name("").ends_with("deps") {
                 let stem = file.rsplit_once('.').map_or(file, |(stem, _)| stem);
-                let builds = libraries.entry(package.to_owned()).or_default();
-                builds.insert(stem.to_owned());
+                let library = libraries.entry(package.to_owned()).or_default();
+                library.stems.insert(stem.to_owned());
+                library.was_compiled |= message["fresh"] == false;
             }
         }
     }
@@ -80,10 +89,10 @@ fn libraries(messages: &str) -> Libraries {
 
 /// Returns the packages that both commands build, and `second` in a way of its own.
 fn built_again(first: &Libraries, second: &Libraries) -> Vec<String> {
-    let differing = second.iter().filter(|(package, builds)| {
+    let differing = second.iter().filter(|(package, library)| {
         first
             .get(*package)
-            .is_some_and(|known| !builds.is_subset(known))
+            .is_some_and(|known| library.was_compiled || !library.stems.is_subset(&known.stems))
     });
     differing.map(|(package, _)| package.clone()).collect()
 }
@@ -93,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_library_with_another_hash_counts_as_built_again() {
+    fn library_with_another_hash_counts_as_built_again() {
         let tested = libraries(
             r#"{"package_id": "a", "filenames": ["/t/deps/liba-1.rlib", "/t/deps/liba-1.rmeta"]}
                {"package_id": "b", "filenames": ["/t/deps/libb-1.rlib", "/t/deps/libb-1.rmeta"]}"#,
@@ -106,5 +115,14 @@ mod tests {
                {"reason": "build-finished"}"#,
         );
         assert_eq!(built_again(&tested, &built), ["b"]);
+    }
+
+    #[test]
+    fn library_that_is_compiled_under_the_same_name_counts_as_built_again() {
+        let built = libraries(
+            r#"{"package_id": "a", "filenames": ["/t/deps/liba-1.rlib"], "fresh": false}
+               {"package_id": "b", "filenames": ["/t/deps/libb-1.rlib"], "fresh": true}"#,
+        );
+        assert_eq!(built_again(&built, &built), ["a"]);
     }
 }

@@ -99,7 +99,10 @@ fn run_tests(mut cargo: Command, args: &[&str], skipped: &mut Vec<String>) -> Ou
 
     let junit = root().join("target/nextest/default/junit.xml");
     let _ = fs::remove_file(&junit);
-    cargo.args(["nextest", "run", "--no-tests=warn"]);
+    cargo.args(["nextest", "run"]);
+    // A package may have large tests only, but a filter for those must find some.
+    let may_be_empty = args.contains(&"--skip");
+    cargo.args(may_be_empty.then_some("--no-tests=warn"));
     // Tests of real clusters mostly wait, so there is room for two more than there are cores.
     let cores = thread::available_parallelism().map_or(1, usize::from);
     cargo.arg(format!("--test-threads={}", cores + 2));
