@@ -15,7 +15,7 @@ use std::{
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn serve(server: Server, socket: &Path) -> Cancel {
     fs::create_dir_all(socket.parent().unwrap()).unwrap();

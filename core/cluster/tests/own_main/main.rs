@@ -282,6 +282,8 @@ fn main_that_never_waits_is_a_stall_and_one_without_requests_is_untested() {
             std::thread::yield_now();
         }
     };
+    // The first start in a process fills the static tables, which must not count as the stall.
+    api_only().run(1, async |c| c.settle().await);
     let result = run(api_only().with_stall_limit(secs(1)), spin);
     assert_failure(result, FailureKind::Stall, &[]);
     let result = run(api_only(), std::thread::park);

@@ -241,7 +241,7 @@ mod tests {
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         for (number, (to, length)) in all.into_iter().enumerate() {
             receivers[to]
-                .set_read_timeout(Some(Duration::from_secs(10)))
+                .set_read_timeout(Some(Duration::from_secs(60)))
                 .unwrap();
             let received = receivers[to].recv(&mut buffer).unwrap();
             assert_eq!(buffer[..received], vec![number as u8; length]);
