@@ -1,4 +1,4 @@
-//! The parts of `--full`. Each builds what it needs, and is sized for an hour on two cores.
+//! The parts of `--full`. Each builds what it needs.
 
 use crate::{
     Outcome, changes, differential_controllers, features, lowest_versions,
