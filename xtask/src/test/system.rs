@@ -19,9 +19,14 @@ const LISTED_SLOW_TESTS: usize = 20;
 /// The system tests of some packages, and the programs that they still lack.
 pub(super) struct SystemTests<'a> {
     packages: &'a Selection,
-    /// The arguments of the test harness that select tests by name.
-    filter: Vec<&'static str>,
+    size: Size,
     installation: tools::Plan,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Size {
+    Ordinary,
+    Large,
 }
 
 impl<'a> SystemTests<'a> {
@@ -29,7 +34,7 @@ impl<'a> SystemTests<'a> {
     pub(super) fn ordinary(packages: &'a Selection) -> Self {
         Self {
             packages,
-            filter: vec!["--skip", LARGE_TESTS],
+            size: Size::Ordinary,
             installation: tools::Plan::announce(&packages.programs(false)),
         }
     }
@@ -38,7 +43,7 @@ impl<'a> SystemTests<'a> {
     pub(super) fn large(packages: &'a Selection) -> Self {
         Self {
             packages,
-            filter: vec![LARGE_TESTS],
+            size: Size::Large,
             installation: tools::Plan::announce(&packages.programs(true)),
         }
     }
@@ -74,8 +79,9 @@ impl<'a> SystemTests<'a> {
             .env("RUST_BACKTRACE", "1");
 
         args.push("--");
-        args.extend(self.filter);
-        let outcome = run_tests(cargo, &args, skipped);
+        args.extend((self.size == Size::Ordinary).then_some("--skip"));
+        args.push(LARGE_TESTS);
+        let outcome = run_tests(cargo, &args, self.size, skipped);
         // It exists only if a test has run real containers.
         let _ = luthier_fstree::remove(&image_cache);
         outcome
@@ -89,7 +95,7 @@ pub(super) fn targets(packages: &Selection) -> Vec<&str> {
     args
 }
 
-fn run_tests(mut cargo: Command, args: &[&str], skipped: &mut Vec<String>) -> Outcome {
+fn run_tests(mut cargo: Command, args: &[&str], size: Size, skipped: &mut Vec<String>) -> Outcome {
     if !tools::on_path("cargo-nextest") {
         println!("cargo-nextest is not installed, so test binaries run one after another");
         cargo.args(["test", "--no-fail-fast"]).args(args);
@@ -101,8 +107,7 @@ fn run_tests(mut cargo: Command, args: &[&str], skipped: &mut Vec<String>) -> Ou
     let _ = fs::remove_file(&junit);
     cargo.args(["nextest", "run"]);
     // A package may have large tests only, but a filter for those must find some.
-    let may_be_empty = args.contains(&"--skip");
-    cargo.args(may_be_empty.then_some("--no-tests=warn"));
+    cargo.args((size == Size::Ordinary).then_some("--no-tests=warn"));
     // Tests of real clusters mostly wait, so there is room for two more than there are cores.
     let cores = thread::available_parallelism().map_or(1, usize::from);
     cargo.arg(format!("--test-threads={}", cores + 2));
