@@ -18,7 +18,6 @@ use k8s_openapi::api::{
     storage::v1::StorageClass,
 };
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::Value;
 
 #[used]
 static CODECS: &[fn(&str) -> serde_json::Result<Vec<u8>>] = &[
@@ -38,14 +37,6 @@ static CODECS: &[fn(&str) -> serde_json::Result<Vec<u8>>] = &[
     round_trip::<StatefulSet>,
     round_trip::<StorageClass>,
 ];
-
-/// The kinds that several crates also convert from and to a `Value`.
-#[used]
-static CONVERSIONS: &[fn(Value) -> serde_json::Result<Value>] = &[convert::<Node>, convert::<Pod>];
-
-fn convert<K: DeserializeOwned + Serialize>(value: Value) -> serde_json::Result<Value> {
-    serde_json::to_value(&serde_json::from_value::<K>(value)?)
-}
 
 fn round_trip<K: DeserializeOwned + Serialize>(json: &str) -> serde_json::Result<Vec<u8>> {
     serde_json::to_vec(&serde_json::from_str::<K>(json)?)
