@@ -20,6 +20,7 @@ use k8s_openapi::api::authentication::v1::UserInfo;
 use kube::core::admission::Operation;
 use luthier_core::{error_chain, panic_message};
 use luthier_env::lock;
+use luthier_merge::reencode;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{
@@ -119,7 +120,11 @@ impl Webhooks {
     }
 
     /// Adds a mutating webhook. `change` returns the object to store, or an error that denies the
-    /// request. Fields that `K` does not know are kept. For a deletion the object is ignored.
+    /// request. For a deletion the object is ignored.
+    ///
+    /// Only the changes reach the object, so fields that `K` does not read stay. If it is unclear
+    /// which list item they now belong to, the request is denied, by
+    /// [the rule](luthier_merge#the-rule) for unknown fields.
     ///
     /// # Panics
     /// As for [`validate`](Self::validate).
@@ -135,12 +140,15 @@ impl Webhooks {
     {
         let handler: Handler = Arc::new(move |review| {
             let decoded = review.decode::<K>();
-            let started = decoded.map(|request| (json!(request.object), change(request)));
+            let started =
+                decoded.and_then(|request| Ok((patch::encode(&request.object)?, change(request))));
             Box::pin(async move {
                 let (before, changed) = started?;
-                let after = changed.await.map_err(Denial::forbidden)?;
-                let sent = review.object;
-                Ok(sent.and_then(|sent| patch::between(&sent, &before, json!(after))))
+                let after = patch::encode(&changed.await.map_err(Denial::forbidden)?)?;
+                match review.object {
+                    Some(sent) => patch::between(&sent, &before, &after, &reencode::<K>),
+                    None => Ok(None),
+                }
             })
         });
         self.with_handler(path, handler)

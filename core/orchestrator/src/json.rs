@@ -1,24 +1,49 @@
-//! Changes and comparisons of JSON that another version of its type may have written.
-//!
-//! Three texts take part in a change. `stored` is in the store. `before` is `stored` after decoding
-//! and encoding, so it lacks what the type does not know. `after` is the encoding of the new value.
+//! Typed updates of JSON that another version of its type may have written.
 
-mod items;
-mod merge;
-mod probe;
-#[cfg(test)]
-mod tests;
-
-pub(crate) use merge::merge;
-#[cfg(feature = "fleet")]
-pub(crate) use merge::with_defaults;
-
+use luthier_env::lock;
+use luthier_merge::Edit;
 use serde::Serialize;
-use serde_json::{Value, value::RawValue};
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeSet, fmt, io, sync::Mutex};
 
-/// The fields of an object, each as a slice of its text.
-type Fields<'a> = BTreeMap<String, &'a str>;
+const MAX_LOGGED_PATHS: usize = 100;
+
+/// Applies updates by the rule of `luthier_merge`, and logs each address that it keeps once.
+#[derive(Default)]
+pub(crate) struct Updater {
+    logged_paths: Mutex<BTreeSet<String>>,
+}
+
+/// The reason for a refused update, with both remedies.
+#[derive(Debug)]
+pub(crate) struct Refusal(luthier_merge::Error);
+
+impl Updater {
+    /// Returns the JSON to store for the edit of `subject`.
+    pub(crate) fn update(&self, subject: &str, edit: Edit) -> Result<String, Refusal> {
+        let updated = edit.update().map_err(Refusal)?;
+
+        let mut logged = lock(&self.logged_paths);
+        for path in updated.kept {
+            if logged.len() < MAX_LOGGED_PATHS && logged.insert(path.clone()) {
+                tracing::info!(
+                    subject,
+                    path,
+                    "an update keeps a stored field that this program does not read; \
+                     `replace` would drop it"
+                );
+            }
+        }
+        Ok(updated.json)
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, or drop them with `replace`", self.0)
+    }
+}
+
+impl std::error::Error for Refusal {}
 
 /// Returns whether `value` encodes to exactly `json`. It allocates nothing if so.
 pub(crate) fn encodes_to(value: &impl Serialize, json: &[u8]) -> bool {
@@ -42,44 +67,4 @@ impl io::Write for Expected<'_> {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// Returns `value` with all arrays sorted, because two encodings of one set may differ in order.
-pub(crate) fn unordered(value: &Value) -> Value {
-    match value {
-        Value::Array(items) => {
-            let mut items = Vec::from_iter(items.iter().map(unordered));
-            items.sort_by_cached_key(Value::to_string);
-            items.into()
-        }
-        Value::Object(fields) => {
-            let sorted = BTreeMap::from_iter(fields).into_iter();
-            sorted
-                .map(|(name, value)| (name.clone(), unordered(value)))
-                .collect()
-        }
-        scalar => scalar.clone(),
-    }
-}
-
-fn fields_of(json: &str) -> Option<Fields<'_>> {
-    let fields: BTreeMap<String, &RawValue> = serde_json::from_str(json).ok()?;
-    Some(
-        fields
-            .into_iter()
-            .map(|(name, value)| (name, value.get()))
-            .collect(),
-    )
-}
-
-fn items_of(json: &str) -> Option<Vec<&str>> {
-    let items: Vec<&RawValue> = serde_json::from_str(json).ok()?;
-    Some(items.into_iter().map(RawValue::get).collect())
-}
-
-fn object(fields: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> String {
-    let fields = fields
-        .into_iter()
-        .map(|(name, value)| format!("{}:{}", Value::from(name.as_ref()), value.as_ref()));
-    format!("{{{}}}", Vec::from_iter(fields).join(","))
 }

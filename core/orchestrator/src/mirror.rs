@@ -1,6 +1,8 @@
 //! A typed cache of a key prefix, and its writes.
 
 mod reflector;
+#[cfg(test)]
+mod tests;
 
 use super::{
     FencedStore, encode, encode_text, json,
@@ -9,6 +11,7 @@ use super::{
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use luthier_core::{Cache, Delta, Leadership, MemoryCache};
 use luthier_env::{CancelOnDrop, Env};
+use luthier_merge::Edit;
 use luthier_store::{
     Compare, Delete, Error, ErrorKind, KeyValue, Put, Result, Revision, Store, Txn,
 };
@@ -47,6 +50,11 @@ impl<T> Record<T> {
     /// keys.
     pub fn unchanged(&self) -> Compare {
         Compare::modified(self.kv.key.clone(), self.kv.modified)
+    }
+
+    /// Returns the operation that writes `json` and keeps the key's lease.
+    fn put(&self, json: String) -> Put {
+        Put::new(self.kv.key.clone(), json).with_lease(self.kv.lease)
     }
 }
 
@@ -107,6 +115,7 @@ struct Shared<T> {
     relists: Arc<Relists>,
     /// It lets a write decode without a bound on `T`.
     decode: fn(&[u8]) -> std::result::Result<T, DecodeError>,
+    updater: json::Updater,
     stop: CancelOnDrop,
 }
 
@@ -167,6 +176,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> MirrorBuilder<T> {
             cache: Arc::new(self.cache),
             relists: Arc::default(),
             decode,
+            updater: json::Updater::default(),
             stop: CancelOnDrop::default(),
         };
         let reflector = Reflector::new(
@@ -306,27 +316,28 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
             .await
     }
 
-    /// Replaces the value if `seen` is the key's current version. The key keeps its lease.
+    /// Writes `value` if `seen` is the key's current version. The key keeps its lease.
     ///
     /// Returns the new revision, or `None` on a conflict. A loop that watches the mirror can ignore
     /// a conflict, because the other write causes another reconcile.
     ///
-    /// Stored fields that `T` does not know are kept at any depth, so an older program does not
-    /// erase those of a newer one. They go only with the field or list item that holds them. An item
-    /// is recognized if it is unchanged; else by a field `uid`, `id`, `name` or `key`; else by its
-    /// place, if no item was added, removed, moved or changed in all of several values; else if it
-    /// keeps at least half of its strings and numbers, and no other item has those.
-    ///
-    /// # Errors
-    /// [`Invalid`](ErrorKind::Invalid), and nothing is written, if it is unclear which item unknown
-    /// fields belong to, or if `value` cannot be stored with them. Change, add and remove such
-    /// items in separate updates.
+    /// # Guarantees
+    /// A stored field that `T` does not read stays at its address, until the update removes the
+    /// field or list item that holds it. An older program therefore does not erase the fields of a
+    /// newer one. An address is a path of field names, in which a list item is known by its unique
+    /// `uid`, `id`, `name` or `key`, or else by its whole known value, to which fields may be added.
     ///
     /// # Caveats
-    /// An edit of one field keeps the others, in a list item as in a struct, also if that field is
-    /// the only one that `T` knows. To begin anew without the unknown fields, remove the item first.
+    /// A struct that is replaced looks like one that is edited, so it keeps the unknown fields of
+    /// its address. A type that carries them in a `#[serde(flatten)]` map has no such limit.
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid), and nothing is written, if the update removes unknown
+    /// fields whose holder may have been edited or moved instead, if they would alter `value`, or
+    /// if finding them exceeds a [bound](luthier_merge#bounds). Add such a map to the type, or drop
+    /// them with [`replace`](Self::replace).
     pub async fn update(&self, seen: &Record<T>, value: &T) -> Result<Option<Revision>> {
-        let put = self.replace(seen, value)?;
+        let put = self.updating(seen, value)?;
         self.write(Txn::new().when(seen.unchanged()).then(put))
             .await
     }
@@ -338,7 +349,27 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
         value: &T,
         condition: Compare,
     ) -> Result<Option<Revision>> {
-        let put = self.replace(seen, value)?;
+        let put = self.updating(seen, value)?;
+        let txn = Txn::new().when(seen.unchanged()).when(condition);
+        self.write(txn.then(put)).await
+    }
+
+    /// Like [`update`](Self::update), but stores exactly `value`, and so drops all stored fields
+    /// that `T` does not write.
+    pub async fn replace(&self, seen: &Record<T>, value: &T) -> Result<Option<Revision>> {
+        let put = seen.put(encode_text(&seen.name, value)?);
+        self.write(Txn::new().when(seen.unchanged()).then(put))
+            .await
+    }
+
+    /// [Replaces](Self::replace) the record only if `condition` holds too.
+    pub async fn replace_if(
+        &self,
+        seen: &Record<T>,
+        value: &T,
+        condition: Compare,
+    ) -> Result<Option<Revision>> {
+        let put = seen.put(encode_text(&seen.name, value)?);
         let txn = Txn::new().when(seen.unchanged()).when(condition);
         self.write(txn.then(put)).await
     }
@@ -349,30 +380,26 @@ impl<T: Serialize + Send + Sync + 'static> Mirror<T> {
         Ok(Txn::new().when(Compare::version(key, 0)).then(put))
     }
 
-    /// Returns the operation that replaces the value, and keeps the lease and unknown fields.
-    pub(super) fn replace(&self, seen: &Record<T>, value: &T) -> Result<Put> {
+    /// Returns the operation that writes the value, and keeps the lease and unknown fields.
+    pub(super) fn updating(&self, seen: &Record<T>, value: &T) -> Result<Put> {
         let mut text = encode_text(&seen.name, value)?;
         if !json::encodes_to(&seen.value, &seen.kv.value) {
             text = self.with_unknown_fields(seen, &text)?;
         }
-        Ok(Put::new(seen.kv.key.clone(), text).with_lease(seen.kv.lease))
+        Ok(seen.put(text))
     }
 
     fn with_unknown_fields(&self, seen: &Record<T>, after: &str) -> Result<String> {
-        let meaning = |text: &str| {
-            let value = (self.shared.decode)(text.as_bytes()).ok()?;
-            let known = serde_json::to_string(&value).ok()?;
-            Some(json::unordered(&serde_json::from_str(&known).ok()?))
-        };
-        let stored = String::from_utf8_lossy(&seen.kv.value);
         // A value may decode and not encode, as with a variant that is skipped.
-        let before = encode_text(&seen.name, &seen.value).unwrap_or_else(|_| "{}".to_owned());
+        let known = |value: &T| serde_json::to_string(value).unwrap_or_else(|_| "{}".to_owned());
+        let reencode = |text: &str| Some(known(&(self.shared.decode)(text.as_bytes()).ok()?));
+        let stored = String::from_utf8_lossy(&seen.kv.value);
+        let edit = Edit::new(&stored, &known(&seen.value), after, &reencode);
 
-        // Released programs edit a field of an item in place, and cannot handle a refusal of that.
-        let trusts_places = true;
-        json::merge(&stored, &before, after, &meaning, trusts_places).map_err(|cause| {
+        let key = self.key(&seen.name);
+        self.shared.updater.update(&key, edit).map_err(|cause| {
             let error = Error::new(ErrorKind::Invalid, "update");
-            error.with_subject(self.key(&seen.name)).with_source(cause)
+            error.with_subject(key).with_source(cause)
         })
     }
 }

@@ -296,7 +296,7 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
         for (seen, value) in &write.updates {
             txn = txn
                 .when(seen.unchanged())
-                .then(self.workloads.replace(seen, value)?);
+                .then(self.workloads.updating(seen, value)?);
         }
         Ok(txn)
     }

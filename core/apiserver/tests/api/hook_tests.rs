@@ -47,6 +47,13 @@ fn pod(name: &str) -> Value {
 struct Foo {
     metadata: ObjectMeta,
     size: u8,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    routes: Vec<Route>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Route {
+    path: String,
 }
 
 impl k8s_openapi::Resource for Foo {
@@ -179,6 +186,30 @@ async fn typed_mutation_of_a_custom_kind_keeps_unknown_fields_and_fails_closed()
         (&json!(10), &json!(true))
     );
     assert!(stored["metadata"]["uid"].is_string());
+}
+
+#[tokio::test(start_paused = true)]
+async fn typed_mutation_is_denied_if_an_unknown_field_could_pass_to_another_item() {
+    let api = builder().mutate::<Foo>(|foo| foo.routes[0].path = "/admin".into());
+    let api = api.build().await.unwrap();
+    define(&api, anything()).await;
+    let foo = |route: Value| {
+        json!({"apiVersion": "example.com/v1", "kind": "Foo", "metadata": {"name": "a"},
+            "size": 1, "routes": [route]})
+    };
+    let apply = format!("PATCH {FOOS}/a?fieldManager=m");
+
+    let public = foo(json!({"path": "/shop", "public": true}));
+    let (code, message) = attempt(&api, &apply, APPLY, public).await;
+    assert_eq!(code, 403, "{message}");
+    for part in ["$.routes[*]", "public", "flatten", "mutating_json"] {
+        assert!(message.contains(part), "{message}");
+    }
+
+    let plain = foo(json!({"path": "/shop"}));
+    assert_eq!(attempt(&api, &apply, APPLY, plain).await.0, 201);
+    let stored = get(&api, &format!("{FOOS}/a")).await;
+    assert_eq!(stored["routes"], json!([{"path": "/admin"}]));
 }
 
 #[tokio::test(start_paused = true)]

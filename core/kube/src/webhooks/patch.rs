@@ -1,93 +1,83 @@
 //! The patch of a mutating webhook.
-//!
-//! A Rust type drops the fields that it does not know, and may add nulls and defaults. Only what
-//! the webhook's function has changed may reach the object.
 
+use super::Denial;
+use luthier_merge::{Edit, Reencode};
+use serde::Serialize;
 use serde_json::{Value, json};
 
+/// Encodes the function's view of an object. A `Value` would add digits to an `f32`.
+pub(super) fn encode(object: &impl Serialize) -> Result<String, Denial> {
+    serde_json::to_string(object).map_err(|e| Denial::forbidden(e.into()))
+}
+
 /// Returns the JSON patch that makes in `sent` the changes from `before` to `after`, if any.
-pub(super) fn between(sent: &Value, before: &Value, after: Value) -> Option<String> {
-    let patch = json_patch::diff(sent, &merge(sent, before, after));
-    (!patch.is_empty()).then(|| json!(patch).to_string())
-}
-
-fn merge(sent: &Value, before: &Value, after: Value) -> Value {
-    if *before == after {
-        return sent.clone();
+///
+/// A Rust type drops the fields that it does not read, and may add nulls and defaults. Only what
+/// the webhook's function has changed may reach the object.
+pub(super) fn between(
+    sent: &Value,
+    before: &str,
+    after: &str,
+    reencode: Reencode,
+) -> Result<Option<String>, Denial> {
+    if before == after {
+        return Ok(None);
     }
-    match (sent, before, after) {
-        (Value::Object(fields), Value::Object(known), Value::Object(after)) => {
-            let mut merged = fields.clone();
-            merged.retain(|name, _| after.contains_key(name) || !known.contains_key(name));
-            for (name, value) in after {
-                if value == before[&name] {
-                    continue;
-                }
-                match merge(&sent[&name], &before[&name], value) {
-                    Value::Null => merged.remove(&name),
-                    value => merged.insert(name, value),
-                };
-            }
-            merged.into()
-        }
-        (Value::Array(sent), Value::Array(before), Value::Array(after))
-            if sent.len() == before.len() =>
-        {
-            let items = origins(before, &after).into_iter().zip(after);
-            let merged = items.map(|(origin, item)| match origin {
-                Some(index) if item.is_object() => merge(&sent[index], &before[index], item),
-                _ => item,
-            });
-            merged.collect()
-        }
-        (_, _, after) => after,
-    }
-}
+    let sent = sent.to_string();
+    let patched = Edit::new(&sent, before, after, reencode)
+        .patch()
+        .map_err(|cause| {
+            let message = format!("{cause}, or take the object as a `serde_json::Value`");
+            Denial::forbidden(message.into())
+        })?;
 
-/// Returns for each item of `after` the index in `before` of the item that it was: an equal one,
-/// else one of its name, else a nameless one at its position.
-fn origins(before: &[Value], after: &[Value]) -> Vec<Option<usize>> {
-    let rules: [&dyn Fn(usize, usize) -> bool; 3] = [
-        &|old, new| before[old] == after[new],
-        &|old, new| after[new]["name"].is_string() && before[old]["name"] == after[new]["name"],
-        &|old, new| old == new && before[old]["name"].is_null(),
-    ];
-
-    let mut origins = vec![None; after.len()];
-    let mut unmatched = Vec::from_iter(0..before.len());
-    for matches in rules {
-        for (new, origin) in origins.iter_mut().enumerate() {
-            if origin.is_none() {
-                let found = unmatched.iter().position(|old| matches(*old, new));
-                *origin = found.map(|position| unmatched.remove(position));
-            }
-        }
-    }
-    origins
+    // Both texts are parsed, so that a number which is rounded on the way does not count as changed.
+    let parse = |text| serde_json::from_str::<Value>(text).map_err(|e| Denial::forbidden(e.into()));
+    let patch = json_patch::diff(&parse(&sent)?, &parse(&patched)?);
+    Ok((!patch.is_empty()).then(|| json!(patch).to_string()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use k8s_openapi::api::core::v1::{PodSpec, Toleration};
+    use luthier_merge::reencode;
+
+    fn patch(sent: &Value, change: impl FnOnce(&mut PodSpec)) -> Result<Value, String> {
+        let mut spec: PodSpec = serde_json::from_value(sent.clone()).unwrap();
+        let before = encode(&spec).ok().unwrap();
+        change(&mut spec);
+        let patch = between(
+            sent,
+            &before,
+            &encode(&spec).ok().unwrap(),
+            &reencode::<PodSpec>,
+        );
+        let patch = patch.map_err(|denial| denial.message)?;
+        Ok(patch.map_or(Value::Null, |text| serde_json::from_str(&text).unwrap()))
+    }
 
     #[test]
-    fn only_the_changes_of_the_function_reach_the_object() {
-        let sent = json!({ "unknown": 1, "removed": 1, "cleared": 1 });
-        let before = json!({ "removed": 1, "cleared": 1, "default": 0, "unset": null });
-        let after = json!({ "cleared": null, "default": 0, "unset": null, "new": 1 });
-        assert_eq!(between(&sent, &before, before.clone()), None);
+    fn patch_has_only_the_changes_of_the_function() {
+        let sent = json!({ "hostname": "a", "nodeName": null, "unknown": 1 });
+        assert_eq!(patch(&sent, |_| {}), Ok(Value::Null));
         assert_eq!(
-            merge(&sent, &before, after),
-            json!({ "unknown": 1, "new": 1 })
+            patch(&sent, |spec| spec.hostname = None),
+            Ok(json!([{ "op": "remove", "path": "/hostname" }]))
         );
     }
 
     #[test]
-    fn unknown_fields_move_with_their_item() {
-        let sent = json!([{ "name": "a", "unknown": 1 }, { "name": "b", "unknown": 2 }]);
-        let before = json!([{ "name": "a" }, { "name": "b" }]);
-        let after = json!([{ "name": "c" }, { "name": "a", "new": 1 }]);
-        let merged = json!([{ "name": "c" }, { "name": "a", "new": 1, "unknown": 1 }]);
-        assert_eq!(merge(&sent, &before, after), merged);
+    fn edit_of_a_keyless_item_is_denied_only_if_it_has_an_unknown_field() {
+        let replace = |spec: &mut PodSpec| spec.tolerations = Some(vec![Toleration::default()]);
+
+        let known = json!({ "tolerations": [{ "operator": "Exists", "effect": null }] });
+        assert!(patch(&known, replace).is_ok());
+
+        let unknown = json!({ "tolerations": [{ "operator": "Exists", "unknown": 1 }] });
+        let message = patch(&unknown, replace).unwrap_err();
+        for part in ["$.tolerations[*]", "\"unknown\"", "flatten", "Value"] {
+            assert!(message.contains(part), "{message}");
+        }
     }
 }

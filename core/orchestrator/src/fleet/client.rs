@@ -17,7 +17,7 @@ use super::{
     spec::{self, Json},
     work::{Spec, Work},
 };
-use crate::panics::guarded;
+use crate::{json::Updater, panics::guarded};
 use luthier_core::MemoryCache;
 use luthier_env::Env;
 use luthier_sched::Resources;
@@ -45,6 +45,7 @@ pub struct Client<W> {
     connection: Arc<Connection>,
     waits: Arc<Waits>,
     unanswered: Arc<updates::Unanswered>,
+    updater: Arc<Updater>,
     spec: PhantomData<fn() -> W>,
     store: Arc<dyn Store>,
 }
@@ -136,6 +137,7 @@ impl<W: Spec> Client<W> {
             connection,
             waits: Arc::new(Waits::new()),
             unanswered: Arc::default(),
+            updater: Arc::default(),
             spec: PhantomData,
         }
     }
@@ -486,6 +488,7 @@ impl<W> Clone for Client<W> {
             connection: self.connection.clone(),
             waits: self.waits.clone(),
             unanswered: self.unanswered.clone(),
+            updater: self.updater.clone(),
             spec: PhantomData,
         }
     }

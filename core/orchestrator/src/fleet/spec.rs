@@ -2,13 +2,10 @@
 //! part of it, so it is never encoded again.
 
 use super::{unknown::Unknown, work::Spec};
-use crate::{
-    json::{self, unordered},
-    panics::{Panicked, guarded},
-};
+use crate::panics::{Panicked, guarded};
 use luthier_sched::{PodInfo, Resources};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, value::RawValue};
+use serde_json::value::RawValue;
 use std::{collections::BTreeMap, fmt};
 
 /// JSON that is passed on unchanged.
@@ -85,60 +82,9 @@ pub(super) fn decode<W: Spec>(spec: &RawValue) -> Result<W, SpecError> {
     read(spec, |spec| spec)
 }
 
-/// Returns `after` with the fields of `stored` that `W` does not know. `before` is `stored`, decoded.
-pub(super) fn edit<W: Spec>(
-    stored: &RawValue,
-    before: &W,
-    after: &Json,
-) -> serde_json::Result<Json> {
-    let meaning = |text: &str| {
-        let known = read(serde_json::from_str(text).ok()?, |spec: W| {
-            serde_json::to_string(&spec)
-        });
-        Some(unordered(&serde_json::from_str(&known.ok()?.ok()?).ok()?))
-    };
-    // A setting of a newer client must not pass to an item that has replaced its own.
-    let trusts_places = false;
-    let merged = json::merge(
-        stored.get(),
-        &serde_json::to_string(before)?,
-        after.get(),
-        &meaning,
-        trusts_places,
-    );
-    RawValue::from_string(merged.map_err(<serde_json::Error as serde::ser::Error>::custom)?)
-}
-
 /// Returns whether two specs differ at most in omitted defaults and in the order of sets.
 pub(super) fn is_same<W: Spec>(a: &RawValue, b: &RawValue) -> bool {
-    let with_defaults = |spec: &RawValue| {
-        let known = serde_json::to_string(&serde_json::from_str::<W>(spec.get())?)?;
-        serde_json::from_str::<Value>(&json::with_defaults(spec.get(), &known))
-    };
-    let known = |spec: &Value| serde_json::to_value(W::deserialize(spec)?).map(|it| unordered(&it));
-    let compare = || -> serde_json::Result<bool> {
-        let (a, b) = (with_defaults(a)?, with_defaults(b)?);
-        // JSON does not show which arrays are sets, but only a set drops repeated items.
-        Ok(unordered(&a) == unordered(&b) && known(&join_reordered(&a, &b))? == known(&a)?)
-    };
-    a.get() == b.get() || matches!(guarded("the spec's code", compare), Ok(Ok(true)))
-}
-
-/// Concatenates the arrays that differ in order between two otherwise equal values.
-fn join_reordered(a: &Value, b: &Value) -> Value {
-    match (a, b) {
-        (Value::Array(a), Value::Array(b))
-            if a.iter().map(unordered).eq(b.iter().map(unordered)) =>
-        {
-            a.iter().zip(b).map(|(a, b)| join_reordered(a, b)).collect()
-        }
-        (Value::Array(a), Value::Array(b)) => a.iter().chain(b).cloned().collect(),
-        (Value::Object(a), b) => a
-            .iter()
-            .map(|(name, a)| (name.clone(), join_reordered(a, &b[name])))
-            .collect(),
-        _ => a.clone(),
-    }
+    a.get() == b.get() || luthier_merge::is_same(a.get(), b.get(), &luthier_merge::reencode::<W>)
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! [`AdmissionHook`]: admission rules that the embedding program writes in Rust.
 
-mod merge;
 mod request;
 mod run;
 
@@ -10,6 +9,7 @@ pub(super) use run::plugins;
 use crate::request::Operation;
 use futures::{FutureExt, future::BoxFuture};
 use kube::Resource;
+use luthier_merge::{Edit, reencode};
 use luthier_object::{kinds::Table, status::qualified};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -138,6 +138,10 @@ impl AdmissionHook {
     }
 
     /// Creates a hook that may change [`AdmissionRequest::object`], or deny the write.
+    ///
+    /// Only the changes reach the object, so fields that `K` does not read stay. If it is unclear
+    /// which list item they now belong to, the write is denied, by
+    /// [the rule](luthier_merge#the-rule) for unknown fields.
     pub fn mutating<K>(
         change: impl Fn(&mut AdmissionRequest<K>) -> Result<(), Denial> + Send + Sync + 'static,
     ) -> Self
@@ -173,7 +177,8 @@ impl AdmissionHook {
         F: Future<Output = Result<K, Denial>> + Send + 'static,
     {
         let encode = |object: &K| {
-            let json = serde_json::to_value(object);
+            // A `Value` would add digits to an `f32`.
+            let json = serde_json::to_string(object);
             json.map_err(|e| Failure::Broken(format!("cannot encode the object: {e}")))
         };
         Self::typed::<K, _>(true, move |request| {
@@ -183,7 +188,11 @@ impl AdmissionHook {
             async move {
                 let (before, changed) = started?;
                 let after = encode(&changed.await.map_err(Failure::Denied)?)?;
-                Ok((after != before).then(|| merge::changes(&request.object, &before, &after)))
+                if after == before {
+                    return Ok(None);
+                }
+                let sent = request.object.to_string();
+                patched(Edit::new(&sent, &before, &after, &reencode::<K>)).map(Some)
             }
         })
     }
@@ -328,6 +337,16 @@ impl AdmissionHook {
         names.dedup();
         Ok(names)
     }
+}
+
+/// Returns the object with the changes that a hook has made to its own view of it.
+fn patched(edit: Edit) -> Result<Value, Failure> {
+    let json = edit.patch().map_err(|cause| {
+        let message = format!("{cause}, or use `AdmissionHook::mutating_json`");
+        Failure::Denied(Denial::new(message))
+    })?;
+    serde_json::from_str(&json)
+        .map_err(|e| Failure::Broken(format!("cannot decode the object: {e}")))
 }
 
 fn parse_resource(resource: &str) -> Option<(String, String)> {

@@ -9,6 +9,8 @@ use crate::fleet::{
     work::{Spec, Work},
 };
 use luthier_env::lock;
+use luthier_merge::{Edit, reencode};
+use serde_json::value::RawValue;
 use std::{collections::VecDeque, sync::Mutex};
 
 const MAX_UNANSWERED: usize = 256;
@@ -20,7 +22,15 @@ pub(super) struct Attempt {
     name: String,
     revision: u64,
     spec: spec::Json,
+    unknown_fields: UnknownFields,
     nonce: u64,
+}
+
+/// The treatment of the stored fields that the spec's type does not read.
+#[derive(Clone, Copy, PartialEq)]
+enum UnknownFields {
+    Keep,
+    Drop,
 }
 
 /// A guard that leaves its attempt for a repeated call, unless it is taken out.
@@ -30,7 +40,7 @@ struct InFlight<'a> {
 }
 
 impl<W: Spec> Client<W> {
-    /// Replaces the spec of a work that is still at the [revision](Work::revision) of `seen`.
+    /// Changes the spec of a work that is still at the [revision](Work::revision) of `seen`.
     /// Returns the work as it is afterwards.
     ///
     /// # Expected flow
@@ -52,7 +62,7 @@ impl<W: Spec> Client<W> {
     ///   arguments on this client or a clone to learn the outcome.
     /// - A [restore](crate::fleet::Server::restore) undoes the updates since its backup, and replaces
     ///   each run whose driver has had one. Until then the run is outdated, and gets no other update.
-    /// - Stored fields that `W` does not know are kept, as by [`Mirror::update`](crate::Mirror::update).
+    /// - Stored fields that `W` does not read are kept, as by [`Mirror::update`](crate::Mirror::update).
     ///
     /// # Caveats
     /// - The returned revision is stale once the run has followed. Read the work before the next
@@ -66,6 +76,21 @@ impl<W: Spec> Client<W> {
     ///   and while a server of a release without updates is a member of the fleet.
     /// - [`Failed`](ErrorKind::Failed) if 16 further updates came before the outcome was known.
     pub async fn update(&self, seen: &Work<W>, spec: &W) -> Result<Work<W>> {
+        self.write_spec(seen, spec, UnknownFields::Keep).await
+    }
+
+    /// Like [`update`](Self::update), but stores exactly `spec`, and so drops all stored fields
+    /// that `W` does not write.
+    pub async fn replace(&self, seen: &Work<W>, spec: &W) -> Result<Work<W>> {
+        self.write_spec(seen, spec, UnknownFields::Drop).await
+    }
+
+    async fn write_spec(
+        &self,
+        seen: &Work<W>,
+        spec: &W,
+        unknown_fields: UnknownFields,
+    ) -> Result<Work<W>> {
         spec.service().map_or(Ok(()), |service| service.check())?;
         let name = seen.name.as_str();
         let invalid = |cause| Error::new(ErrorKind::Invalid, "update", name, cause);
@@ -82,19 +107,23 @@ impl<W: Spec> Client<W> {
         // The caller may have edited the spec in `seen`. A stale request only asks for its outcome.
         let (before, merged) = if is_current {
             let before: W = serde_json::from_str(stored.spec.get()).map_err(invalid)?;
-            let merged = spec::edit(&stored.spec, &before, &encoded).map_err(invalid)?;
+            let merged = match unknown_fields {
+                UnknownFields::Keep => self.merge(name, &stored.spec, &before, &encoded)?,
+                UnknownFields::Drop => encoded.clone(),
+            };
             (before, merged)
         } else {
             (spec.clone(), encoded.clone())
         };
         check_spec("update", name, &merged)?;
 
-        let attempt = match self.take_unanswered(seen, &encoded) {
+        let attempt = match self.take_unanswered(seen, &encoded, unknown_fields) {
             Some(attempt) => attempt,
             None if is_current => Attempt {
                 name: name.to_owned(),
                 revision: seen.revision,
                 spec: encoded,
+                unknown_fields,
                 nonce: self.env().fresh_rng("fleet update").next_u64(),
             },
             None => return Err(Error::conflict("update", name)),
@@ -137,11 +166,34 @@ impl<W: Spec> Client<W> {
         self.call(request).await
     }
 
-    fn take_unanswered(&self, seen: &Work<W>, spec: &spec::Json) -> Option<Attempt> {
+    /// Returns `after` with the fields of `stored` that `W` does not read.
+    fn merge(
+        &self,
+        name: &str,
+        stored: &RawValue,
+        before: &W,
+        after: &RawValue,
+    ) -> Result<spec::Json> {
+        let invalid = |cause| Error::new(ErrorKind::Invalid, "update", name, cause);
+        let before = serde_json::to_string(before).map_err(invalid)?;
+        let edit = Edit::new(stored.get(), &before, after.get(), &reencode::<W>);
+
+        let merged = self.updater.update(name, edit);
+        let merged = merged.map_err(|why| Error::new(ErrorKind::Invalid, "update", name, why))?;
+        RawValue::from_string(merged).map_err(invalid)
+    }
+
+    fn take_unanswered(
+        &self,
+        seen: &Work<W>,
+        spec: &spec::Json,
+        unknown_fields: UnknownFields,
+    ) -> Option<Attempt> {
         let mut unanswered = lock(&self.unanswered);
         let at = unanswered.iter().position(|it| {
             it.name == seen.name
                 && it.revision == seen.revision
+                && it.unknown_fields == unknown_fields
                 && spec::is_same::<W>(&it.spec, spec)
         })?;
         unanswered.remove(at)

@@ -203,6 +203,23 @@ fn update_by_an_older_client_keeps_unknown_fields() {
 }
 
 #[test]
+fn replace_by_an_older_client_drops_unknown_fields() {
+    model(1, async |m| {
+        let task = |is_offline| Newer::Task {
+            task: Task::default(),
+            is_offline,
+        };
+        m.newer.create("w", &task(true)).await.unwrap();
+        let seen = m.client.until("w", |work| !work.message.is_empty());
+        let seen = seen.await.unwrap();
+
+        m.client.replace(&seen, &seen.spec).await.unwrap();
+
+        assert_eq!(m.get("w").await.spec, task(false));
+    });
+}
+
+#[test]
 fn waiting_work_keeps_its_reason_when_it_ceases_to_be_exclusive() {
     model(1, async |m| {
         m.agent("a", 1);

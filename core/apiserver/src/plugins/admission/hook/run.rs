@@ -1,7 +1,7 @@
 //! Selects and calls the admission hooks of a write.
 
 use super::{
-    AdmissionHook, AdmissionRequest, DEFAULT_SUBRESOURCES, FOREIGN_SUBRESOURCES, Failure, merge,
+    AdmissionHook, AdmissionRequest, DEFAULT_SUBRESOURCES, FOREIGN_SUBRESOURCES, Failure, patched,
     request::Link,
 };
 use crate::{
@@ -12,6 +12,7 @@ use crate::{
 };
 use futures::FutureExt;
 use luthier_macros::async_impl;
+use luthier_merge::Edit;
 use luthier_object::{
     kinds::Kind,
     status::{Result, Status},
@@ -230,19 +231,21 @@ async fn call(
         std::mem::take(&mut *warnings.unwrap_or_else(PoisonError::into_inner))
     };
     warnings.into_iter().for_each(|w| write.request.warn(w));
-    let changed = match verdict {
-        Ok(Ok(Ok(changed))) => changed,
-        Ok(Ok(Err(Failure::Denied(denial)))) => {
+    let failed = |failure| match failure {
+        Failure::Denied(denial) => {
             let why = format!(
                 "admission hook {:?} denied the request: {denial}",
                 hook.name
             );
-            return Err(match denial.code {
+            match denial.code {
                 403 => forbidden(write, Some(object), why),
                 code => Status::new(code, reason(code), why),
-            });
+            }
         }
-        Ok(Ok(Err(Failure::Broken(why)))) => return Err(broken(hook, why)),
+        Failure::Broken(why) => broken(hook, why),
+    };
+    let changed = match verdict {
+        Ok(Ok(result)) => result.map_err(failed)?,
         // The panic's text may quote objects, so it is left to the panic hook.
         Ok(Err(_)) => return Err(broken(hook, "it panicked")),
         Err(_) => return Err(broken(hook, format!("it took more than {HOOK_TIMEOUT:?}"))),
@@ -255,7 +258,9 @@ async fn call(
     let back = |tree| converted(cx, kind, Some(write.kind), tree);
     let before = back(tree(&shown(object).await?)?).await?;
     let after = back(tree(after)?).await?;
-    Ok(Some(merge::changes(&json_of(object)?, &before, &after)))
+    let [sent, before, after] = [json_of(object)?, before, after].map(|json| json.to_string());
+    let edit = Edit::of_lossy_copy(&sent, &before, &after);
+    patched(edit).map(Some).map_err(failed)
 }
 
 /// Returns the kind of the hook's Rust type, if the request is in another version.
