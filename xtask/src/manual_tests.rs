@@ -145,16 +145,6 @@ impl Workspace {
         read_all(manifest.parent().unwrap(), "rs")
     }
 
-    /// Returns whether a default member has this binary, which Cargo then finds without `-p`.
-    fn has_default_binary(&self, name: &str) -> bool {
-        let defaults = self.0["workspace_default_members"].as_array().unwrap();
-        let packages = self.0["packages"].as_array().unwrap().iter();
-        packages
-            .filter(|package| defaults.contains(&package["id"]))
-            .flat_map(|package| package["targets"].as_array().unwrap())
-            .any(|target| target["kind"][0] == "bin" && target["name"] == name)
-    }
-
     /// Returns the main file of a test or an example.
     fn target(&self, package: &str, kind: &str, name: &str) -> PathBuf {
         let mut targets = self.package(package)["targets"].as_array().unwrap().iter();
@@ -191,9 +181,6 @@ fn cargo_commands_name_existing_packages_targets_and_tests() {
                     package = words.next().unwrap_or(package);
                     source += &workspace.source(package);
                     true
-                }
-                "--bin" if !command.words.iter().any(|word| word == "-p") => {
-                    workspace.has_default_binary(words.next().unwrap())
                 }
                 "--bin" | "--test" | "--example" => {
                     let name = words.next().unwrap();
