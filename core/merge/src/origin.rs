@@ -191,6 +191,7 @@ impl<'a> Origin<'a> {
         let items = stored.items();
         let written_items = written.map_or(&[][..], Json::items);
         let targets = written_positions(items, written_items, array);
+        let is_related = matches!(written, Some(Json::Array(_))) && !targets.contains(&None);
 
         let mut found = Vec::from_iter(written_items.iter().map(Item::without_unknown));
         let mut unknown_of_unwritten = None;
@@ -208,7 +209,6 @@ impl<'a> Origin<'a> {
         }
 
         let unknown = found.iter().find_map(|item| item.origin.unknown);
-        let is_related = matches!(written, Some(Json::Array(_))) && unknown_of_unwritten.is_none();
         Self {
             stored,
             unknown: unknown.or(unknown_of_unwritten),

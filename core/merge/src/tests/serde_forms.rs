@@ -288,3 +288,15 @@ fn list_beside_a_large_neighbor_of_small_collections_is_probed_within_the_bound(
     let stored = json!({ "stages": stages, "accounts": accounts });
     assert!(update(&stored, |plan: &mut Plan| plan.accounts.truncate(1)).is_ok());
 }
+
+#[test]
+fn unchanged_list_keeps_the_items_that_the_type_skips() {
+    let only_known = |text: &str| {
+        let mut modes: Vec<String> = serde_json::from_str(text).ok()?;
+        modes.retain(|mode| mode == "on");
+        serde_json::to_string(&modes).ok()
+    };
+    let (stored, known) = (r#"["on","new"]"#, r#"["on"]"#);
+    let updated = Edit::new(stored, known, known, &only_known).update();
+    assert_eq!(updated.unwrap().json, stored);
+}
