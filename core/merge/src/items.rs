@@ -27,7 +27,7 @@ pub(crate) fn recognize(
     lists.pair_with_reordered_sets();
     lists.pair_extended(&is_keyless, probe);
 
-    // Equal items with different unknown fields are told apart only while no item has moved.
+    // The order identifies equal items with different unknown fields only if no item has moved.
     if !lists.origins.iter().flatten().is_sorted() {
         for new in twins {
             lists.origins[new] = None;
@@ -104,7 +104,7 @@ impl Lists<'_> {
         twins
     }
 
-    /// Two encodings of one hash set differ in order.
+    /// Pairs items that differ only in the order of a set, as two encodings of a hash set do.
     fn pair_with_reordered_sets(&mut self) {
         let pair = |group: Group| {
             let (&[old], &[new]) = (&group.old[..], &group.new[..]) else {

@@ -50,7 +50,7 @@ pub(crate) enum Omitted {
 
 pub(crate) struct Item<'a> {
     pub(crate) origin: Origin<'a>,
-    /// Where the type can be asked about the item. Only items with unknown fields have one.
+    /// The place for probes of the item. Only items with unknown fields have one.
     pub(crate) place: Option<Place<'a>>,
 }
 

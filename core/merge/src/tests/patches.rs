@@ -1,4 +1,4 @@
-//! What a patch does otherwise than an update.
+//! The differences between a patch and an update.
 
 use super::{assert_ambiguous, patch};
 use crate::Edit;
