@@ -48,7 +48,7 @@ enum Settings {
     Plain,
     /// In a second build, with debug assertions.
     Assertions,
-    /// In the plain build, with the whole range of each loop.
+    /// In that second build, with the whole range of each loop.
     AllSeeds,
 }
 
@@ -56,11 +56,12 @@ impl Settings {
     fn cargo(self, args: &[&str]) -> Command {
         let mut command = crate::cargo();
         command.args(args).current_dir(root());
-        command.envs(match self {
-            Self::Plain => None,
-            Self::Assertions => Some(("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "true")),
-            Self::AllSeeds => Some((FULL_RUN_VARIABLE, "1")),
-        });
+        if matches!(self, Self::Assertions | Self::AllSeeds) {
+            command.env("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "true");
+        }
+        if matches!(self, Self::AllSeeds) {
+            command.env(FULL_RUN_VARIABLE, "1");
+        }
         command
     }
 
