@@ -1,0 +1,158 @@
+//! The program in one run. It starts, restarts and stops with its Deployment.
+
+use super::{
+    api::{Api, Attempt, Obstacle},
+    launch::Launch,
+    object::Object,
+    scenario::Scenario,
+};
+use luthier_testing::{Main, Process, TestCluster};
+use serde_json::Value;
+use std::time::Duration;
+
+const PROCESS_NAME: &str = "operator";
+/// An undisturbed program that has started this often is taken to be in a crash loop.
+const MAX_UNDISTURBED_STARTS: usize = 10;
+/// The same for a program that has sent no request, and so cannot be waiting for the cluster.
+const MAX_SILENT_STARTS: usize = 3;
+/// The steps go on after this time, even if the program has sent no request.
+const MAX_START_TIME: Duration = Duration::from_secs(10);
+/// The pause in its requests after which the program is taken to have set up its watches.
+const START_QUIET_TIME: Duration = Duration::from_millis(250);
+
+pub(super) struct Operator<'a> {
+    cluster: &'a TestCluster,
+    scenario: &'a Scenario,
+    program: &'a Main,
+    state: State,
+    /// The number of processes so far, each of which needs a name of its own.
+    processes: usize,
+}
+
+enum State {
+    Stopped { reason: String },
+    Running { process: Process, template: Value },
+}
+
+impl<'a> Operator<'a> {
+    pub(super) fn new(cluster: &'a TestCluster, scenario: &'a Scenario, program: &'a Main) -> Self {
+        let reason = "its manifests are being applied".to_owned();
+        Self {
+            cluster,
+            scenario,
+            program,
+            state: State::Stopped { reason },
+            processes: 0,
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        matches!(self.state, State::Running { .. })
+    }
+
+    pub(super) fn has_started(&self) -> bool {
+        self.processes > 0
+    }
+
+    /// Adds to `failure` why the program does not run, if that is so.
+    pub(super) fn explain(&self, failure: &str) -> String {
+        match &self.state {
+            State::Stopped { reason } => {
+                format!("{failure}\nthe operator is not running: {reason}")
+            }
+            State::Running { .. } => failure.to_owned(),
+        }
+    }
+
+    /// Fails for a program that keeps ending, which would otherwise restart until the timeout.
+    pub(super) fn check_restarts(&self) -> Attempt {
+        let State::Running { process, .. } = &self.state else {
+            return Ok(());
+        };
+        if self.cluster.is_disturbed() {
+            return Ok(());
+        }
+        let fault = match process.starts() {
+            MAX_SILENT_STARTS.. if self.count_requests(process.name()) == 0 => {
+                "the program keeps ending before its first request; see its log"
+            }
+            MAX_UNDISTURBED_STARTS.. => "the program keeps ending and restarting; see its log",
+            _ => return Ok(()),
+        };
+        Err(Obstacle::Lasting(fault.to_owned()))
+    }
+
+    fn count_requests(&self, process: &str) -> usize {
+        let requests = self.cluster.requests();
+        requests.iter().filter(|it| it.actor == process).count()
+    }
+
+    /// Starts, replaces or stops the program as its Deployment now requires. It is no error if
+    /// something is missing for a start, since a later step may apply it.
+    pub(super) async fn update(&mut self, api: &mut Api) -> Attempt {
+        match self.start_unless_current(api).await {
+            Err(Obstacle::Passing(reason)) => {
+                self.set_state(State::Stopped { reason });
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn start_unless_current(&mut self, api: &mut Api) -> Attempt {
+        let deployment = self.deployment(api).await?;
+        let wanted = deployment
+            .as_ref()
+            .map_or(&Value::Null, |it| &it.value["spec"]["template"]);
+        if matches!(&self.state, State::Running { template, .. } if template == wanted) {
+            return Ok(());
+        }
+        let launch = Launch::prepare(self.cluster, api, self.scenario, deployment.as_ref()).await?;
+
+        self.processes += 1;
+        let name = match self.processes {
+            1 => PROCESS_NAME.to_owned(),
+            number => format!("{PROCESS_NAME}-{number}"),
+        };
+        let process = launch.start(self.cluster, &name, self.program.clone());
+        process.restart_on_exit();
+        let template = wanted.clone();
+        self.set_state(State::Running { process, template });
+        self.wait_for_start(&name).await
+    }
+
+    /// Returns the Deployment as it is stored, unless the scenario has none.
+    async fn deployment(&self, api: &mut Api) -> Attempt<Option<Object>> {
+        let Some(workload) = &self.scenario.workload else {
+            return Ok(None);
+        };
+        let deployment = api.get(&workload.reference).await?;
+        if deployment.value["spec"]["replicas"] == 0 {
+            return Err(Obstacle::Passing(format!("{deployment} has 0 replicas")));
+        }
+        Ok(Some(deployment))
+    }
+
+    /// Lets the program start, so that it sees the next step happen and not only its result.
+    async fn wait_for_start(&self, name: &str) -> Attempt {
+        let env = self.cluster.env();
+        let deadline = env.now() + MAX_START_TIME;
+        let mut earlier = 0;
+        while env.now() < deadline {
+            env.sleep(START_QUIET_TIME).await;
+            self.check_restarts()?;
+            let count = self.count_requests(name);
+            if count > 0 && count == earlier {
+                break;
+            }
+            earlier = count;
+        }
+        Ok(())
+    }
+
+    fn set_state(&mut self, state: State) {
+        if let State::Running { process, .. } = std::mem::replace(&mut self.state, state) {
+            process.kill();
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Finds and reads the scenarios that the command line names, with their manifests.
+
+use super::{
+    certificates,
+    document::{self, Problems, entries, file_name},
+    hosts::Unanswered,
+    object::Object,
+    settings::{FILE_NAMES, SUITE_FILE_NAME, Settings, Source},
+    steps::{self, Step, is_manifest, split_number},
+    workload::{self, Workload, Written},
+};
+use crate::{Outcome, args::explore::Explore};
+use luthier_testing::{Manifests, RenderOptions};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+const EXPECTED: &str = "expected a folder with steps such as 00-create.yaml and 00-assert.yaml, a \
+    folder of such folders, or a TestSuite with testDirs";
+
+/// Everything that a run needs. It is read once for a search.
+pub(super) struct Scenario {
+    pub(super) folder: PathBuf,
+    pub(super) settings: Settings,
+    pub(super) install: Vec<Arc<Installation>>,
+    pub(super) steps: Vec<Step>,
+    pub(super) workload: Option<Workload>,
+    /// The files in the folder that look like steps, and are none.
+    pub(super) unused_files: Vec<PathBuf>,
+    pub(super) unanswered: Unanswered,
+}
+
+/// The result of rendering a [`Source`].
+pub(super) struct Installation {
+    pub(super) manifests: Manifests,
+    pub(super) objects: Vec<Object>,
+}
+
+/// The sources that were rendered so far. `None` marks a failure.
+type Rendered = BTreeMap<Source, Option<Arc<Installation>>>;
+
+/// Reads the scenarios. The error has a line for each problem.
+pub(super) fn read_all(flags: &Explore) -> Outcome<Vec<Scenario>> {
+    let problems = Problems::default();
+    let mut found = find(&flags.scenario, &problems);
+    if found.is_empty() && problems.is_empty() {
+        problems.add(flags.scenario.display(), EXPECTED);
+    }
+    select(&mut found, &flags.test, &problems);
+
+    let mut rendered = Rendered::new();
+    let mut scenarios = vec![];
+    for (folder, mut settings) in found {
+        settings.add_folder(&folder, &problems);
+        settings.add_flags(flags);
+        scenarios.push(Scenario::read(folder, settings, &mut rendered, &problems));
+    }
+
+    // With a file missing, these would only report consequences.
+    if problems.is_empty() {
+        for scenario in &mut scenarios {
+            scenario.complete(&flags.program[0], &problems);
+        }
+        assign_fixed_fields(&mut scenarios, flags, &problems);
+    }
+    match &problems.into_lines()[..] {
+        [] => Ok(scenarios),
+        [line] => Err(line.clone().into()),
+        lines => Err(format!(
+            "the scenario has {} problems:\n{}",
+            lines.len(),
+            lines.join("\n")
+        )
+        .into()),
+    }
+}
+
+/// Returns the folder of each scenario at `path`, with the settings that it inherits.
+fn find(path: &Path, problems: &Problems) -> Vec<(PathBuf, Settings)> {
+    let path: PathBuf = path.components().collect();
+    let (folder, suite_file) = if path.is_file() {
+        let parent = path.parent().filter(|it| *it != Path::new(""));
+        (parent.unwrap_or(Path::new(".")), path.clone())
+    } else {
+        (&*path, path.join(SUITE_FILE_NAME))
+    };
+
+    let mut settings = Settings::default();
+    let mut parents = vec![];
+    if suite_file.is_file() {
+        for document in document::read(&suite_file, problems) {
+            let suite = document.root(problems);
+            if suite.value["kind"] != "TestSuite" {
+                suite.refuse(EXPECTED);
+                return vec![];
+            }
+            parents.extend(settings.add_suite(&suite, folder));
+        }
+    }
+    if parents.is_empty() {
+        if has_steps(folder, problems) {
+            return vec![(folder.to_owned(), settings)];
+        }
+        parents.push(folder.to_owned());
+    }
+
+    settings.add_folder(folder, problems);
+    let mut found = vec![];
+    for parent in parents {
+        let mut settings = settings.clone();
+        if parent != folder {
+            settings.add_folder(&parent, problems);
+        }
+        let mut folders = entries(&parent, problems);
+        folders.retain(|it| it.is_dir() && has_steps(it, problems));
+        found.extend(folders.into_iter().map(|it| (it, settings.clone())));
+    }
+    found
+}
+
+/// A numbered folder is a step, unless its files have numbers too: then it is a scenario.
+fn has_steps(folder: &Path, problems: &Problems) -> bool {
+    let is_numbered = |path: &PathBuf| split_number(&file_name(path)).is_some();
+    let mut numbered = entries(folder, problems).into_iter().filter(is_numbered);
+    numbered.any(|path| !path.is_dir() || !entries(&path, problems).iter().any(is_numbered))
+}
+
+/// Keeps the scenarios that `--test` names.
+fn select(found: &mut Vec<(PathBuf, Settings)>, names: &[String], problems: &Problems) {
+    for name in names {
+        if !found.is_empty() && !found.iter().any(|(folder, _)| folder.ends_with(name)) {
+            let known = Vec::from_iter(found.iter().map(|(folder, _)| file_name(folder)));
+            problems.add(
+                format!("--test {name}"),
+                format!("expected one of {}", known.join(", ")),
+            );
+        }
+    }
+    found.retain(|(folder, _)| names.is_empty() || names.iter().any(|it| folder.ends_with(it)));
+}
+
+/// Leaves each scenario the fixed fields of its own kinds, since several may share one list.
+fn assign_fixed_fields(scenarios: &mut [Scenario], flags: &Explore, problems: &Problems) {
+    for field in scenarios.iter().flat_map(|it| &it.settings.fixed_fields) {
+        if flags.test.is_empty() && !scenarios.iter().any(|it| it.writes_kind(&field.kind)) {
+            problems.add(
+                format!("the fixed field {field}"),
+                "no step creates an object of this kind",
+            );
+        }
+    }
+    for scenario in scenarios {
+        let mut fields = std::mem::take(&mut scenario.settings.fixed_fields);
+        fields.retain(|field| scenario.writes_kind(&field.kind));
+        scenario.settings.fixed_fields = fields;
+    }
+}
+
+impl Scenario {
+    /// Returns the objects that the scenario installs, and then those that its steps apply.
+    pub(super) fn written(&self) -> impl Iterator<Item = Written<'_>> {
+        let installed = self.install.iter().flat_map(|source| {
+            source.objects.iter().map(|object| Written {
+                object,
+                namespace: object.namespace_or(source.manifests.namespace()),
+                is_installed: true,
+            })
+        });
+        let applied = self.steps.iter().flat_map(|step| &step.apply);
+        installed.chain(applied.map(|object| Written {
+            object,
+            namespace: object.namespace_or(self.settings.namespace()),
+            is_installed: false,
+        }))
+    }
+
+    pub(super) fn defines_certificates(&self) -> bool {
+        self.written()
+            .any(|it| certificates::is_definition(it.object))
+    }
+
+    fn writes_kind(&self, kind: &str) -> bool {
+        self.written().any(|it| it.object.kind() == kind)
+    }
+
+    fn read(
+        folder: PathBuf,
+        settings: Settings,
+        rendered: &mut Rendered,
+        problems: &Problems,
+    ) -> Self {
+        let mut install = vec![];
+        for mut source in settings.install.iter().cloned() {
+            source
+                .namespace
+                .get_or_insert_with(|| settings.namespace().to_owned());
+            let entry = rendered.entry(source);
+            install.extend(entry.or_insert_with_key(|it| render(it, problems)).clone());
+        }
+
+        let (steps, mut unused_files) = steps::read(&folder, &settings.ignored_files, problems);
+        let sources = settings
+            .install
+            .iter()
+            .flat_map(|it| it.values.iter().chain([&it.path]));
+        let mut used = Vec::from_iter(sources.map(|path| file_name(path)));
+        used.extend(
+            FILE_NAMES
+                .into_iter()
+                .chain([SUITE_FILE_NAME])
+                .map(str::to_owned),
+        );
+        unused_files.retain(|file| !used.contains(&file_name(file)));
+        // A JSON file without a number is likelier the body of a reply than a misnamed step.
+        unused_files.retain(|file| !is_manifest(file) || file.extension() != Some("json".as_ref()));
+        Self {
+            folder,
+            settings,
+            install,
+            steps,
+            workload: None,
+            unused_files,
+            unanswered: Unanswered::default(),
+        }
+    }
+
+    /// Chooses the workload, and checks what no single file shows.
+    fn complete(&mut self, program: &str, problems: &Problems) {
+        let place = self.folder.display();
+        if self.steps.iter().all(Step::is_empty) {
+            problems.add(&place, "its steps hold no objects");
+        }
+        if self.settings.nodes == Some(0) && !self.settings.images.is_empty() {
+            problems.add(&place, "`images` needs a node, and `nodes` is 0");
+        }
+        let written = Vec::from_iter(self.written());
+        let chosen = workload::choose(&written, program, &self.settings.operator);
+        self.workload = problems.check(place, chosen).flatten();
+    }
+}
+
+fn render(source: &Source, problems: &Problems) -> Option<Arc<Installation>> {
+    let mut options = RenderOptions::new();
+    if let Some(namespace) = &source.namespace {
+        options = options.with_namespace(namespace);
+    }
+    if let Some(release) = &source.release {
+        options = options.with_release(release);
+    }
+    for file in &source.values {
+        options = options.with_values_file(file);
+    }
+    let manifests = problems.check(&source.place, Manifests::render(&source.path, &options))?;
+
+    let place = source.path.display().to_string();
+    if manifests.is_empty() {
+        problems.add(&source.place, format!("{place} holds no objects"));
+    }
+    let objects = manifests.objects().map(|value| Object {
+        place: place.clone(),
+        value: value.clone(),
+    });
+    let objects = objects.collect();
+    Some(Arc::new(Installation { manifests, objects }))
+}
