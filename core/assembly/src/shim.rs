@@ -26,7 +26,7 @@ pub fn run_if_asked() {
     crate::cni::forward_if_asked();
     #[cfg(any(feature = "net-node", all(feature = "worker", feature = "net-linux")))]
     luthier_net_node::run_if_asked();
-    #[cfg(feature = "rootless")]
+    #[cfg(feature = "user-namespaces")]
     luthier_rootless::run_if_asked();
     #[cfg(feature = "oci")]
     luthier_runtime_oci::run_if_asked();

@@ -91,6 +91,13 @@
 // The overview links to the items of every feature.
 #![cfg_attr(not(feature = "full"), allow(rustdoc::broken_intra_doc_links))]
 
+#[cfg(feature = "kubernetes")]
+pub mod cluster;
+#[cfg(feature = "orchestrator")]
+pub mod fleet;
+#[cfg(feature = "operator")]
+pub mod operator;
+
 #[cfg(feature = "server")]
 pub use luthier_assembly::admin;
 #[cfg(feature = "net-cni")]
