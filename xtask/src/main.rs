@@ -60,7 +60,7 @@ const COMMANDS: &[Command] = &[
     ),
     Command(
         "outside",
-        "run the README's examples in a new project: outside [path | git | packages] [K8S_OPENAPI_FEATURE]; install the binary from git: outside install",
+        "run the README's examples and the tutorials in new projects: outside [path | git | packages] [K8S_OPENAPI_FEATURE]; only the tutorials: outside doors [path | git | packages]; install the binary from git: outside install",
         outside::run,
     ),
     Command(

@@ -1,7 +1,9 @@
-//! `cargo xtask outside`: runs the README's examples in a new project outside the checkout, with
-//! only the dependencies that the README gives, or installs the binary as a user would.
+//! `cargo xtask outside`: runs the README's examples and the tutorials in new projects outside the
+//! checkout, each with only the dependencies that its page gives, or installs the binary as a user
+//! would.
 
 mod registry;
+mod tutorials;
 
 use crate::{
     Outcome,
@@ -12,27 +14,37 @@ use std::{fs, path::PathBuf, process::Command};
 use tempfile::TempDir;
 
 const USAGE: &str = "usage: cargo xtask outside [path | git | packages] [K8S_OPENAPI_FEATURE]\n       \
+                     cargo xtask outside doors [path | git | packages]\n       \
                      cargo xtask outside install";
-/// The README's way to depend on Luthier, which each source replaces.
+/// The manual's way to depend on Luthier, which each source replaces.
 const README_SOURCE: &str = r#"path = "../luthier/core/cluster""#;
 /// The README's version feature of k8s-openapi.
 pub(crate) const README_FEATURE: &str = "v1_36";
 const TUTORIALS: &str = "core/cluster/examples/tutorials";
 /// The programs there whose projects have the README's dependencies.
 const PROGRAMS: [&str; 3] = ["operator.rs", "readme_controller.rs", "readme_embedding.rs"];
-const PACKAGE: &str = "[package]\nname = 'outside'\nedition = '2024'\n[workspace]\n\
-                       [profile.dev]\ndebug = false\nincremental = false";
+const TARGET_DIR: &str = "target/outside";
+const SETTINGS: &str = "[workspace]\n[profile.dev]\ndebug = false\nincremental = false";
 
 pub(crate) fn run(args: &[String]) -> Outcome {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let project = match args[..] {
-        [] => Project::create("packages", "latest"),
+    let (source, feature) = match args[..] {
         ["install"] => return install(),
-        [source] => Project::create(source, "latest"),
-        [source, feature] => Project::create(source, feature),
-        _ => Err(USAGE.to_owned()),
-    }?;
-    succeed(&mut project.test())
+        ["doors"] => return tutorials::run(&Source::new("path")?, README_FEATURE),
+        ["doors", source] => return tutorials::run(&Source::new(source)?, README_FEATURE),
+        [] => ("packages", "latest"),
+        [source] => (source, "latest"),
+        [source, feature] => (source, feature),
+        _ => return Err(USAGE.to_owned()),
+    };
+    run_all(source, feature)
+}
+
+/// Runs the README's examples and the tutorials, with this version feature of k8s-openapi.
+pub(crate) fn run_all(source: &str, feature: &str) -> Outcome {
+    let source = Source::new(source)?;
+    succeed(&mut Project::of_readme(&source, feature)?.test())?;
+    tutorials::run(&source, feature)
 }
 
 /// Installs the binary from the git URL of the checkout's last commit, and starts a cluster with it.
@@ -51,70 +63,105 @@ fn install() -> Outcome {
     started.map(drop).map_err(|e| e.to_string())
 }
 
+/// The place from which projects take Luthier. It must outlive their builds.
+pub(crate) struct Source {
+    /// The keys of the dependency that name it.
+    keys: String,
+    /// The Cargo configuration that it needs.
+    config: String,
+    _registry: Option<Project>,
+}
+
+impl Source {
+    /// Prepares `path`, `packages` in a local registry, or `git` at the checkout's last commit.
+    pub(crate) fn new(name: &str) -> Result<Self, String> {
+        let keys = match name {
+            "path" => format!("path = '{}'", root().join("core/cluster").display()),
+            "git" => format!("git = 'file://{}'", root().display()),
+            "packages" => return Self::packages(),
+            _ => return Err(USAGE.to_owned()),
+        };
+        Ok(Self {
+            keys,
+            config: String::new(),
+            _registry: None,
+        })
+    }
+
+    fn packages() -> Result<Self, String> {
+        let directory = Project::empty()?;
+        let index = registry::create(&directory.0.join("registry"))?;
+        let version = env!("CARGO_PKG_VERSION");
+        Ok(Self {
+            keys: format!("version = '{version}', registry = 'local'"),
+            config: format!("registries.local.index = '{index}'\n"),
+            _registry: Some(directory),
+        })
+    }
+}
+
 /// A project in the temporary directory, so that the checkout's Cargo configuration does not apply.
 /// It is removed on drop. Its artifacts stay in `target/outside`.
 pub(crate) struct Project(PathBuf);
 
 impl Project {
-    /// Creates a project that takes Luthier from `source`, and selects this version feature of
-    /// k8s-openapi. The source `git` is the checkout's last commit.
-    pub(crate) fn create(source: &str, feature: &str) -> Result<Self, String> {
-        let root = root();
-        let project = Self::empty()?;
-        let mut config = String::new();
-        let source = match source {
-            "path" => format!("path = '{}'", root.join("core/cluster").display()),
-            "git" => format!("git = 'file://{}'", root.display()),
-            "packages" => {
-                let index = registry::create(&project.0.join("registry"))?;
-                config = format!("registries.local.index = '{index}'\n");
-                let version = env!("CARGO_PKG_VERSION");
-                format!("version = '{version}', registry = 'local'")
-            }
-            _ => return Err(USAGE.to_owned()),
-        };
+    /// Creates a project with the README's dependencies and examples, which selects this version
+    /// feature of k8s-openapi.
+    pub(crate) fn of_readme(source: &Source, feature: &str) -> Result<Self, String> {
         let dependencies = block("dependencies").text;
-        let readme_feature = format!("features = [\"{README_FEATURE}\"]");
-        let expected = [README_SOURCE, &readme_feature];
-        if let Some(missing) = expected.iter().find(|text| !dependencies.contains(*text)) {
-            return Err(format!("the README's dependencies lack `{missing}`"));
+        let selection = version_selection(README_FEATURE);
+        if !dependencies.contains(&selection) {
+            return Err(format!("the README's dependencies lack `{selection}`"));
         }
-        let dependencies = dependencies
-            .replace(README_SOURCE, &source)
-            .replace(&readme_feature, &format!("features = ['{feature}']"));
-        let write = || {
-            let manifest = format!("{PACKAGE}\n{dependencies}");
-            fs::write(project.0.join("Cargo.toml"), manifest)?;
-            fs::create_dir(project.0.join(".cargo"))?;
-            fs::write(project.0.join(".cargo/config.toml"), &config)?;
-            fs::copy(root.join("Cargo.lock"), project.0.join("Cargo.lock"))?;
-            fs::copy(root.join("README.md"), project.0.join("README.md"))?;
-            let programs = project.0.join("src/bin");
-            fs::create_dir_all(&programs)?;
-            for name in PROGRAMS {
-                fs::copy(root.join(TUTORIALS).join(name), programs.join(name))?;
-            }
-            let lib = "#![doc = include_str!(\"../README.md\")]\n";
-            fs::write(project.0.join("src/lib.rs"), lib)
-        };
-        write().map_err(|e| format!("{}: {e}", project.0.display()))?;
+
+        let project = Self::create("outside", &dependencies, source, feature)?;
+        project.copy("README.md", "README.md")?;
+        project.write("src/lib.rs", "#![doc = include_str!(\"../README.md\")]\n")?;
+        for name in PROGRAMS {
+            project.copy(&format!("{TUTORIALS}/{name}"), &format!("src/bin/{name}"))?;
+        }
+        Ok(project)
+    }
+
+    /// Creates the package `name` without code, from the dependencies that a page gives.
+    fn create(
+        name: &str,
+        dependencies: &str,
+        source: &Source,
+        feature: &str,
+    ) -> Result<Self, String> {
+        if !dependencies.contains(README_SOURCE) {
+            return Err(format!("the dependencies of {name} lack `{README_SOURCE}`"));
+        }
+        let dependencies = dependencies.replace(README_SOURCE, &source.keys).replace(
+            &version_selection(README_FEATURE),
+            &version_selection(feature),
+        );
+        let package = format!("[package]\nname = '{name}'\nedition = '2024'");
+
+        let project = Self::empty()?;
+        project.write(
+            "Cargo.toml",
+            &format!("{package}\n{SETTINGS}\n{dependencies}"),
+        )?;
+        project.write(".cargo/config.toml", &source.config)?;
+        project.copy("Cargo.lock", "Cargo.lock")?;
         Ok(project)
     }
 
     /// Creates a project without code, which enables one feature of the facade.
     pub(crate) fn with_only(feature: &str) -> Result<Self, String> {
-        let project = Self::empty()?;
-        let manifest = format!(
-            "{PACKAGE}\n[lib]\npath = 'lib.rs'\n[dependencies.luthier]\npath = '{}'\n\
-             default-features = false\nfeatures = ['{feature}', '{README_FEATURE}']",
-            root().join("core/cluster").display()
+        let dependencies = format!(
+            "[dependencies.luthier]\n{README_SOURCE}\n\
+             default-features = false\nfeatures = ['{feature}', '{README_FEATURE}']"
         );
-        let write = || {
-            fs::write(project.0.join("Cargo.toml"), &manifest)?;
-            fs::copy(root().join("Cargo.lock"), project.0.join("Cargo.lock"))?;
-            fs::write(project.0.join("lib.rs"), "")
-        };
-        write().map_err(|e| format!("{}: {e}", project.0.display()))?;
+        let project = Self::create(
+            "outside",
+            &dependencies,
+            &Source::new("path")?,
+            README_FEATURE,
+        )?;
+        project.write("src/lib.rs", "")?;
         Ok(project)
     }
 
@@ -137,11 +184,24 @@ impl Project {
         Ok(Self(directory.keep()))
     }
 
+    fn write(&self, path: &str, text: &str) -> Outcome {
+        let file = self.0.join(path);
+        fs::create_dir_all(file.parent().unwrap_or(&self.0))
+            .and_then(|()| fs::write(&file, text))
+            .map_err(|e| format!("{}: {e}", file.display()))
+    }
+
+    /// Copies a file of the checkout into the project.
+    fn copy(&self, from: &str, to: &str) -> Outcome {
+        let text = fs::read_to_string(root().join(from)).map_err(|e| format!("{from}: {e}"))?;
+        self.write(to, &text)
+    }
+
     /// Returns a cargo command without the checkout's settings.
     fn cargo(&self) -> Command {
         let mut cargo = crate::cargo();
         cargo.current_dir(&self.0);
-        cargo.env("CARGO_TARGET_DIR", root().join("target/outside"));
+        cargo.env("CARGO_TARGET_DIR", root().join(TARGET_DIR));
         cargo.env_remove("K8S_OPENAPI_ENABLED_VERSION");
         cargo.env_remove("PROTOC");
         cargo.env_remove("RUSTFLAGS");
@@ -153,4 +213,9 @@ impl Drop for Project {
     fn drop(&mut self) {
         let _ = luthier_fstree::remove(&self.0);
     }
+}
+
+/// Returns the key with which a manifest selects a version feature of k8s-openapi.
+fn version_selection(feature: &str) -> String {
+    format!("features = [\"{feature}\"]")
 }

@@ -15,7 +15,7 @@ use crate::{
     Outcome,
     background::{Background, when_idle},
     changes, differential, features, golden,
-    outside::{Project, README_FEATURE},
+    outside::{Project, README_FEATURE, Source},
     process::{LINTS_DIR, root, succeed},
     scripts,
 };
@@ -30,7 +30,7 @@ pub(super) fn check(report: &mut Report) -> Outcome {
     // Announced now and installed after the first tier, which must pass without the programs.
     let system = SystemTests::ordinary(&packages);
     let lints = lints(&packages)?;
-    let project = Project::create("path", README_FEATURE)?;
+    let project = Project::of_readme(&Source::new("path")?, README_FEATURE)?;
 
     report.step("format", |_| check_format());
     thread::scope(|threads| {

@@ -2,7 +2,7 @@
 
 use crate::{
     Outcome, changes, differential_controllers, features, lowest_versions,
-    outside::Project,
+    outside::{self, Project},
     process::{root, succeed},
     release_checks, semver, soak,
     test::{
@@ -134,8 +134,8 @@ fn check_dependents(report: &mut Report) {
             succeed(&mut Project::with_only(feature)?.check())
         });
     }
-    report.step("the README's examples, from packaged crates", |_| {
-        succeed(&mut Project::create("packages", "latest")?.test())
+    report.step("the README and the tutorials, from packages", |_| {
+        outside::run_all("packages", "latest")
     });
 
     // Advisories come from the network and appear without a change here: `cargo xtask deny`.
