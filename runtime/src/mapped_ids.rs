@@ -128,7 +128,7 @@ impl MappedIds {
     /// Reads the IDs if this process is the root of a user namespace, but not of the machine.
     #[cfg(feature = "process")]
     pub(crate) fn of_namespace_root() -> Option<Self> {
-        Self::read().filter(|_| nix::unistd::geteuid().is_root())
+        Self::read().filter(|_| luthier_env::Rights::probe().is_root())
     }
 }
 

@@ -30,7 +30,7 @@ use crate::{
 };
 use backend::AllImages;
 use host_programs::HostPrograms;
-use luthier_env::{Env, lock};
+use luthier_env::{Env, Rights, lock};
 use luthier_macros::compiled_once;
 use placement::Placement;
 use record::private_dir;
@@ -266,8 +266,9 @@ impl ProcessRuntime {
         let user = options.host_user.clone();
         capabilities.fixed_host_user = user.is_some();
         let mounts = mounts && user.is_none();
-        let is_root = nix::unistd::geteuid().is_root() && user.is_none();
-        let of_host = features::of_host_programs(&limits, mounts, is_root);
+        let rights = Rights::probe();
+        let as_root = (rights.is_root() && user.is_none()).then_some(rights);
+        let of_host = features::of_host_programs(&limits, mounts, as_root);
         capabilities = capabilities.with_features(host_programs::SCHEME, of_host);
         if !backends.is_empty() {
             let declared: Vec<_> = backends.iter().map(|backend| backend.features()).collect();
@@ -287,6 +288,7 @@ impl ProcessRuntime {
                 mounts,
                 denied,
                 user,
+                rights,
             }) as Arc<dyn ContainerBackend>])
             .collect();
         let runtime = Self {

@@ -40,7 +40,7 @@ pub(crate) use program::ShimProgram;
 pub(crate) use spawner::Spawner;
 
 use crate::{Error, ErrorKind, cgroup::Cgroup, marker::NAME, os};
-use luthier_env::forking;
+use luthier_env::{Rights, forking};
 use nix::sys::{
     signal::{SigSet, Signal},
     stat::{Mode, umask},
@@ -184,7 +184,7 @@ fn become_shim(
     all.push(Box::new(host::Host));
 
     // Root's run directory is not aged, and its containers must find no directory of the host open
-    let is_root = nix::unistd::geteuid().is_root();
+    let is_root = Rights::probe().is_root();
     let _exemption = (!is_root).then(|| exempt_from_aging(dir));
     supervisor::run(dir, listener, cgroups, all)
 }

@@ -25,7 +25,7 @@ use crate::{
     terms::{DATA_DIR, SHARE_DATA_DIR},
 };
 use luthier_directory::{Directory, Error as DirectoryError, Lock};
-use luthier_env::{Message, lock, message};
+use luthier_env::{Message, Right, Rights, lock, message};
 use std::{
     fs::{self, File},
     io::{ErrorKind, Read},
@@ -388,7 +388,13 @@ pub(crate) fn check_replaceable(path: &Path) -> Result<(), Error> {
 pub(crate) fn explain(path: &Path, e: &std::io::Error) -> Error {
     let hint = match e.kind() {
         ErrorKind::PermissionDenied => {
-            message!(": choose a directory that you own with {DATA_DIR}, or run as root")
+            let rights = Rights::probe();
+            let other_way = match rights.require(Right::AllFiles) {
+                Ok(()) => String::new(),
+                Err(missing) if rights.is_root() => format!(", or run with {missing}"),
+                Err(_) => ", or run as root".to_owned(),
+            };
+            message!(": choose a directory that you own with {DATA_DIR}{other_way}")
         }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             message!(": free some space, or choose another disk with {DATA_DIR}")

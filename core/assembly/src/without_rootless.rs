@@ -10,7 +10,7 @@ pub(crate) use luthier_net_node::namespace::{Machine, in_node};
 use std::path::Path;
 
 pub(crate) fn is_machine_root() -> bool {
-    nix::unistd::geteuid().is_root()
+    luthier_env::Rights::probe().is_root()
 }
 
 pub(crate) fn is_active() -> bool {

@@ -50,6 +50,7 @@ mod linux;
 mod os;
 mod panics;
 mod remedy;
+mod rights;
 mod rng;
 mod search_path;
 mod source_queue;
@@ -79,8 +80,14 @@ pub use text::decode_text;
 // Shared by Luthier's crates, and no part of the public API.
 #[doc(hidden)]
 pub use {
-    cancel::CancelOnDrop, format_version::refuse_newer_format, os::Os,
-    search_path::program_candidates, source_queue::SourceQueue, sync::lock, text::hex,
+    cancel::CancelOnDrop,
+    format_version::refuse_newer_format,
+    os::Os,
+    rights::{MissingRight, Right, Rights},
+    search_path::program_candidates,
+    source_queue::SourceQueue,
+    sync::lock,
+    text::hex,
     time_slice::TimeSlice,
 };
 

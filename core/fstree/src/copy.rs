@@ -149,6 +149,10 @@ pub fn copy_data(
     to.set_len(size)
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "root's copy fails rather than lose its owners"
+)]
 fn set_metadata(to: &Path, metadata: &Metadata) -> io::Result<()> {
     // The owner comes first, because its change clears the set-uid bit.
     if geteuid().is_root() {

@@ -5,7 +5,7 @@ use crate::{
 use nix::{
     fcntl::{AT_FDCWD, OFlag, open, openat, renameat},
     sys::stat::{Mode, mkdirat},
-    unistd::{Uid, getegid, geteuid, mkfifo, setfsuid},
+    unistd::{Uid, getegid, mkfifo, setfsuid},
 };
 use std::{
     collections::BTreeSet,
@@ -171,7 +171,7 @@ fn directories_without_permissions_are_removed_by_their_owner() {
     let root = dir.path().join("v");
 
     on_small_thread(|| {
-        if geteuid().is_root() {
+        if luthier_lab::is_root() {
             // This thread alone loses root's rights to files.
             setfsuid(Uid::from_raw(65534));
         }

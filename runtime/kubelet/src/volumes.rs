@@ -69,9 +69,8 @@ use crate::{
     },
 };
 use k8s_openapi::api::core::v1::Pod;
-use luthier_env::{Env, error_chain, lock};
+use luthier_env::{Env, Right, Rights, error_chain, lock};
 use luthier_runtime::{ContainerRuntime, Facility};
-use nix::unistd::geteuid;
 use std::{
     fs, io,
     os::unix::fs::{DirBuilderExt, PermissionsExt},
@@ -173,7 +172,8 @@ pub(crate) async fn prepare(
 
 /// Returns whether the agent mounts file systems for the volumes of a pod.
 pub(crate) fn may_mount(handlers: &RuntimeHandlers, pod: &Pod) -> bool {
-    geteuid().is_root() && handlers.capabilities(pod).uses(Facility::Mounts)
+    handlers.capabilities(pod).uses(Facility::Mounts)
+        && Rights::probe().require(Right::Mounts).is_ok()
 }
 
 /// Creates `<root>/pods`, and closes it to the node's other users. Volumes have the modes that

@@ -138,7 +138,7 @@ pub use kernel::{KernelTooOld, MIN_KERNEL, check_kernel};
 pub use registry::Registries;
 pub use store::ImageStore;
 
-use luthier_env::Env;
+use luthier_env::{Env, Right, Rights};
 use luthier_macros::compiled_once;
 use luthier_runtime::{
     ContainerRuntime, Error, LimitationCause, ProcessOptions, ProcessRuntime, Result, Shim,
@@ -283,9 +283,10 @@ pub async fn open(env: Env, options: Options) -> Result<ProcessRuntime> {
 
 /// Checks that this process can run OCI containers, and returns the reason if not.
 fn may_run() -> std::result::Result<(), String> {
-    if !nix::unistd::geteuid().is_root() {
-        return Err("they need root".into());
-    }
+    let right = Rights::probe().require(Right::Namespaces);
+    right.map_err(|missing| format!("they need {missing}"))?;
+
+    // A seccomp filter or a security module may forbid what the capability allows
     shim::may_isolate().map_err(|e| format!("namespaces are not allowed here ({e})"))
 }
 

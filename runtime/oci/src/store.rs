@@ -5,6 +5,7 @@ use crate::{
     error::ImageResult,
     import::{self, Imported},
 };
+use luthier_env::Rights;
 use luthier_runtime::{Auth, Error, ErrorKind, Image, Result};
 use std::{
     io::Read,
@@ -120,8 +121,9 @@ impl ImageStore {
 
 pub(crate) fn open_content(root: PathBuf) -> Result<ContentStore> {
     let subject = root.display().to_string();
-    // Layers have files of any owner, and devices
-    if !nix::unistd::geteuid().is_root() {
+    // Layers have files of any owner, and devices. Root can list and remove them without a right
+    // to create them, so an import names the one that it lacks
+    if !Rights::probe().is_root() {
         let kind = ErrorKind::Unsupported("images without root".into());
         return Err(Error::new(kind, "open", subject));
     }

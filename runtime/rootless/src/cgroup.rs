@@ -3,7 +3,8 @@
 //! Source: "Delegation" in the kernel's `Documentation/admin-guide/cgroup-v2.rst`.
 
 use crate::{Error, ErrorKind, program};
-use nix::unistd::{AccessFlags, access, geteuid};
+use luthier_env::Rights;
+use nix::unistd::{AccessFlags, access};
 use std::{
     ffi::OsStr,
     fs,
@@ -40,7 +41,7 @@ pub fn in_user_scope(program: impl AsRef<OsStr>) -> Option<Command> {
 fn try_scope() -> Option<String> {
     let manager = Path::new(&std::env::var_os("XDG_RUNTIME_DIR")?).join("systemd");
     // The root of a namespace is unknown to the user's systemd.
-    if geteuid().is_root() || own_top().is_some() || !manager.is_dir() {
+    if Rights::probe().is_root() || own_top().is_some() || !manager.is_dir() {
         return None;
     }
     let membership = program::run(scope_command("cat".as_ref())?.arg("/proc/self/cgroup")).ok()?;

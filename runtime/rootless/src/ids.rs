@@ -3,7 +3,7 @@
 //! Sources: user_namespaces(7), subuid(5) and newuidmap(1).
 
 use crate::{Error, ErrorKind, program, terms::DESTROY_NAMESPACES};
-use luthier_env::message;
+use luthier_env::{Rights, message};
 use nix::unistd::{Gid, Uid, User, getegid, geteuid, getgroups};
 use std::{fs, io, ops::Range, path::PathBuf, process::Command};
 
@@ -101,7 +101,7 @@ impl Subordinates {
     /// Finds those of the calling user.
     pub(crate) fn find() -> Result<Self, Error> {
         let uid = geteuid();
-        if uid.is_root() {
+        if Rights::probe().is_root() {
             let all = Vec::from_iter(std::iter::once(1..USUAL_COUNT));
             return Ok(Self {
                 users: all.clone(),

@@ -1,6 +1,7 @@
 //! [`Namespaces`]: entering them, working in them and destroying them.
 
 use crate::{Error, IdMap, cgroup, error::during, holder::Holder, members, record::Record};
+use luthier_env::Rights;
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, setns},
@@ -9,7 +10,7 @@ use nix::{
         statfs::{NSFS_MAGIC, statfs},
         wait::{WaitPidFlag, waitpid},
     },
-    unistd::{Pid, geteuid},
+    unistd::Pid,
 };
 use std::{
     fs::{self, File},
@@ -63,8 +64,11 @@ pub enum Transport {
 }
 
 /// Returns whether this process is root, and not merely by having entered [`Namespaces`].
+///
+/// That decides whose paths and services are this process's. It implies no capability: root in a
+/// container lacks most.
 pub fn is_machine_root() -> bool {
-    geteuid().is_root() && Namespaces::current().is_none()
+    Rights::probe().is_root() && Namespaces::current().is_none()
 }
 
 impl Namespaces {

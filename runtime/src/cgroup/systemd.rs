@@ -5,6 +5,7 @@
 
 use super::limits::{DEFAULT_PERIOD_MICROS, positive_or, swap_limit, weight};
 use crate::Resources;
+use luthier_env::Rights;
 use std::{
     fs,
     io::{self, Read, Write},
@@ -25,7 +26,7 @@ pub(crate) fn is_booted() -> bool {
 /// Returns whether this process may command systemd. The root of a user namespace may do so only
 /// if systemd runs in that namespace; another has no owner there.
 pub(crate) fn is_at_our_command() -> bool {
-    nix::unistd::geteuid().is_root()
+    Rights::probe().is_root()
         && fs::metadata(UNITS).is_ok_and(|units| units.is_dir() && units.uid() == 0)
 }
 

@@ -1,6 +1,7 @@
 //! The Linux capabilities that a container gets.
 
 use crate::ContainerConfig;
+use luthier_env::Rights;
 use serde::{Deserialize, Serialize};
 
 /// The default capabilities of a container, as in containerd and Docker.
@@ -73,10 +74,7 @@ pub struct CapabilitySet(pub(crate) u64);
 impl CapabilitySet {
     /// Returns the effective set of this process, which is all that it can grant.
     pub fn effective() -> Self {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let line = status.lines().find_map(|l| l.strip_prefix("CapEff:"));
-        let bits = line.and_then(|l| u64::from_str_radix(l.trim(), 16).ok());
-        Self(bits.unwrap_or(0))
+        Self(Rights::probe().capabilities())
     }
 
     /// Returns the set that containerd and Docker give a container by default.

@@ -1,21 +1,19 @@
 //! Detects which features containers can have on this machine.
 
-use crate::{
-    Feature, MappedIds,
-    confine::{CapabilitySet, SeccompFilter},
-    os,
-};
+use crate::{Feature, MappedIds, confine::SeccompFilter, os};
+use luthier_env::{Right, Rights};
 use std::collections::BTreeSet;
 
 /// Returns the features of `host:` programs, given the `limits` that cgroups offer, whether they
-/// get mount namespaces, and whether they start as root.
+/// get mount namespaces, and their rights if they start as root.
 pub(super) fn of_host_programs(
     limits: &BTreeSet<Feature>,
     mounts: bool,
-    is_root: bool,
+    as_root: Option<Rights>,
 ) -> BTreeSet<Feature> {
     let can_set_groups = MappedIds::read().is_none_or(|ids| ids.can_set_groups());
-    let has_any = CapabilitySet::effective() != CapabilitySet::default();
+    let has_any = as_root.is_some_and(|rights| rights.capabilities() != 0);
+    let can_switch_user = as_root.is_some_and(|rights| rights.has(Right::OtherUsers));
     let own = [
         (Feature::PodLimits, !limits.is_empty()),
         (Feature::ReadOnlyMounts, mounts),
@@ -23,13 +21,13 @@ pub(super) fn of_host_programs(
             Feature::RecursiveReadOnly,
             mounts && os::has_mount_setattr(),
         ),
-        (Feature::AddCapabilities, is_root && has_any),
+        (Feature::AddCapabilities, has_any),
         (Feature::DropCapabilities, true),
         (Feature::NoNewPrivileges, true),
-        (Feature::Privileged, is_root),
+        (Feature::Privileged, as_root.is_some()),
         (Feature::Seccomp, SeccompFilter::is_supported()),
         (Feature::UnmaskedProc, true),
-        (Feature::StrictGroups, is_root && can_set_groups),
+        (Feature::StrictGroups, can_switch_user && can_set_groups),
     ];
     let own = own.into_iter().filter(|(_, has)| *has);
     own.map(|(feature, _)| feature)

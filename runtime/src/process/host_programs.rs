@@ -9,6 +9,7 @@ use crate::{
     shim::{HostMount, HostSpec},
 };
 use async_trait::async_trait;
+use luthier_env::{Right, Rights};
 use nix::unistd::{Gid, Uid, User, getegid, geteuid, getgroups};
 use std::{
     fs, io,
@@ -25,6 +26,8 @@ pub(super) struct HostPrograms {
     pub(super) denied: bool,
     /// The identity that programs have in place of the root of the agent's user namespace.
     pub(super) user: Option<ContainerUser>,
+    /// The rights of the agent when the runtime was opened.
+    pub(super) rights: Rights,
 }
 
 /// The image name prefix of host programs.
@@ -72,7 +75,7 @@ impl ContainerBackend for HostPrograms {
             read_only: m.read_only,
             recursive_read_only: m.recursive_read_only,
         });
-        let spec = HostSpec {
+        let mut spec = HostSpec {
             command: entrypoint.into_iter().chain(c.args.clone()).collect(),
             env,
             cwd: if c.working_dir.is_empty() {
@@ -90,6 +93,12 @@ impl ContainerBackend for HostPrograms {
             seccomp,
             machine_ids: self.user.as_ref().map(|user| (user.uid, user.gid)),
         };
+        if self.rights.is_root() && !self.rights.has(Right::OtherUsers) {
+            // The IDs were checked to be the agent's, and root's shim would fail to set them again
+            spec.uid = None;
+            spec.gid = None;
+            spec.groups.clear();
+        }
         let is_restricted = spec.capabilities.is_some()
             || spec.seccomp.is_some()
             || spec.mounts.iter().any(|m| m.recursive_read_only);
@@ -213,7 +222,7 @@ impl HostPrograms {
 
     /// Returns whether programs can have other IDs than the default ones.
     fn can_switch_user(&self) -> bool {
-        self.user.is_none() && geteuid().is_root()
+        self.user.is_none() && self.rights.require(Right::OtherUsers).is_ok()
     }
 
     /// Returns the identity that the shim gives a program.
@@ -238,6 +247,11 @@ impl HostPrograms {
             own.map_err(|e| ErrorKind::Unsupported(format!("read the agent's groups: {e}")))?;
         let mut groups = user.supplemental_groups.iter().copied();
         let foreign = groups.find(|g| *g != own.gid && !own.supplemental_groups.contains(g));
+        let missing = match self.rights.require(Right::OtherUsers) {
+            Err(missing) => missing.to_string(),
+            // The agent is only the root of its user's namespace
+            Ok(()) => "root".to_owned(),
+        };
         for (field, id) in [
             ("runAsUser", user.uid.filter(|id| *id != own.uid)),
             ("runAsGroup", user.gid.filter(|id| *id != own.gid)),
@@ -245,7 +259,8 @@ impl HostPrograms {
         ] {
             if let Some(id) = id {
                 return Err(ErrorKind::Unsupported(format!(
-                    "{field} {id}: without root, programs run as the agent's user {} and its groups",
+                    "{field} {id}: without {missing}, programs run as the agent's user {} and \
+                     its groups",
                     own.uid
                 )));
             }

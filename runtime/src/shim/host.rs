@@ -9,6 +9,7 @@ use crate::{
     marker::MARKER_VARIABLE,
     os,
 };
+use luthier_env::Rights;
 use nix::{
     sched::{CloneFlags, setns},
     sys::resource::{Resource, setrlimit},
@@ -125,7 +126,8 @@ fn run(
             inner
         }
     };
-    let switches_user = nix::unistd::geteuid().is_root() && spec.machine_ids.is_none();
+    let rights = Rights::probe();
+    let switches_user = rights.is_root() && spec.machine_ids.is_none();
     if let Some(uid) = spec.uid.filter(|_| switches_user) {
         let given = if on_terminal {
             fchown(&streams[0], Some(uid), None)
@@ -142,7 +144,7 @@ fn run(
     let child_error_file = error_file.clone();
     // Without a cgroup, an rlimit applies the limit to each process
     let memory = context.memory_limit.filter(|_| group.is_none());
-    let ours = CapabilitySet::effective();
+    let ours = CapabilitySet(rights.capabilities());
     os::before_exec(&mut new, move || {
         reset_signals()?;
         nix::unistd::setsid()?;

@@ -8,13 +8,14 @@
 //! of a pod share one.
 
 use crate::{MappedIds, os};
-use nix::{errno::Errno, unistd::geteuid};
+use luthier_env::Rights;
+use nix::errno::Errno;
 use std::io;
 
 /// Gives the shim an empty keyring for the next process that it starts, with any launcher.
 pub(super) fn renew() -> io::Result<()> {
     // Programs then run as the agent's user, whose quota of 200 keys they would use up
-    if !geteuid().is_root() || MappedIds::read().is_some() {
+    if !Rights::probe().is_root() || MappedIds::read().is_some() {
         return Ok(());
     }
     join_new()

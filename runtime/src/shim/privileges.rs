@@ -2,6 +2,7 @@
 
 use super::HostSpec;
 use crate::{MappedIds, confine::CapabilitySet, os};
+use luthier_env::Rights;
 use nix::{
     sched::{CloneFlags, unshare},
     sys::prctl,
@@ -34,7 +35,7 @@ pub(super) fn confine(spec: &HostSpec, ours: CapabilitySet) -> io::Result<()> {
             0
         };
         let permitted = spec.capabilities.unwrap_or(ours).0 & ours.0 | admin;
-        let effective = if geteuid().is_root() {
+        let effective = if Rights::probe().is_root() {
             permitted
         } else {
             admin
@@ -59,7 +60,8 @@ fn appear_as(uid: u32, gid: u32) -> io::Result<()> {
 }
 
 fn become_user(spec: &HostSpec) -> io::Result<()> {
-    let root = geteuid().is_root();
+    // Not a question of rights: a root that cannot drop its groups must fail, and not keep them
+    let root = Rights::probe().is_root();
     let other = spec.uid.is_some() || spec.gid.is_some() || !spec.groups.is_empty();
     // Where they cannot be set, the agent has rejected any that the spec names
     if other && root && MappedIds::read().is_none_or(|ids| ids.can_set_groups()) {

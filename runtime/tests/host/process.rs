@@ -309,7 +309,7 @@ async fn setting_that_a_host_program_cannot_get_is_rejected_by_name() {
         }),
         ("seLinuxOptions", |c| c.se_linux = Some(SeLinux::new())),
     ];
-    if !nix::unistd::geteuid().is_root() {
+    if !luthier_lab::is_root() {
         cases.push(("runAsUser", |c| c.user.uid = Some(4242)));
         cases.push(("fsGroup", |c| c.user.supplemental_groups.push(4242)));
         cases.push(("memory", |c| c.resources.memory_limit = Some(1 << 30)));

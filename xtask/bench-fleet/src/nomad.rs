@@ -29,7 +29,7 @@ struct Nomad {
 
 /// Runs [`child`] in namespaces of its own, and returns its figures.
 pub(crate) fn measure_isolated() -> Outcome<Figures> {
-    if !nix::unistd::geteuid().is_root() {
+    if !luthier_lab::is_root() {
         return Err(
             "Nomad's namespaces need root; `cargo xtask bench fleet alone` does not".into(),
         );

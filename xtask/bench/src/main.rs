@@ -171,7 +171,7 @@ fn main() -> ExitCode {
     let named = |name: &str| args.names.iter().any(|n| n == name);
     let _ = rustls::crypto::CryptoProvider::clone(&luthier::pki::provider()).install_default();
     // As root a node sets up interfaces and nftables, which must not be the machine's own.
-    if nix::unistd::geteuid().is_root()
+    if luthier_lab::is_root()
         && let Err(why) = luthier_lab::isolate()
     {
         eprintln!("{why}");

@@ -7,7 +7,7 @@ use crate::{
 };
 use nix::{
     sys::signal::{Signal, kill},
-    unistd::{Pid, geteuid},
+    unistd::Pid,
 };
 use serde_json::json;
 use std::{
@@ -43,7 +43,7 @@ pub struct Containerd {
 impl Containerd {
     /// Returns the reason, if any, why containerd cannot run here.
     pub fn missing() -> Option<String> {
-        if !geteuid().is_root() {
+        if !crate::is_root() {
             return Some("containerd needs root".to_owned());
         }
         let missing = PROGRAMS.iter().find(|name| find_program(name).is_none());

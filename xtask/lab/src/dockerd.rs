@@ -7,7 +7,7 @@ use crate::{
 };
 use nix::{
     sys::signal::{Signal, kill},
-    unistd::{Pid, geteuid},
+    unistd::Pid,
 };
 use serde_json::{Value, json};
 use std::{
@@ -61,7 +61,7 @@ pub struct Dockerd {
 impl Dockerd {
     /// Returns the reason, if any, why dockerd cannot run here.
     pub fn missing() -> Option<String> {
-        if !geteuid().is_root() {
+        if !crate::is_root() {
             return Some("dockerd needs root".to_owned());
         }
         let missing = PROGRAMS.iter().find(|name| find_program(name).is_none());

@@ -31,7 +31,7 @@ pub use machine::NO_STANDARD_PATHS;
 pub use network::{Network, Topology, isolate, within};
 pub use process::{Daemon, find_program, output, tools_dir};
 pub use registry::Registry;
-pub use user::User;
+pub use user::{User, is_root};
 pub use wireguard_go::WireGuardGo;
 
 /// The result of a step whose failure ends the run.

@@ -1,6 +1,6 @@
 //! The prerequisites of system tests. A test that lacks one fails, and names it.
 
-use crate::{Runtime, containerd::Containerd, dockerd::Dockerd, find_program};
+use crate::{Runtime, containerd::Containerd, dockerd::Dockerd, find_program, is_root};
 use nix::sys::statvfs::statvfs;
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ const EVICTION_THRESHOLD_PERCENT: u64 = 5;
 /// Panics for any other user.
 #[track_caller]
 pub fn root() {
-    assert!(nix::unistd::geteuid().is_root(), "this test needs root");
+    assert!(is_root(), "this test needs root");
 }
 
 /// Returns the path of a program, as [`find_program`] does. `name` may be an absolute path.

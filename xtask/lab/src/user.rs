@@ -32,6 +32,12 @@ mount --bind "$program" /var/lib/bin/luthier
 mount --make-rshared /
 "#;
 
+/// Returns whether this process runs as root, for a test or a tool that adapts to its user.
+#[expect(clippy::disallowed_methods, reason = "the one use in tests and tools")]
+pub fn is_root() -> bool {
+    nix::unistd::geteuid().is_root()
+}
+
 /// An ordinary user with 65,536 subordinate IDs, a home directory and `luthier` on the path.
 #[derive(Debug)]
 pub struct User {

@@ -45,7 +45,7 @@ fn main() -> ExitCode {
 /// Runs the halves concurrently, each as the first process of a PID and a mount namespace. When
 /// that process ends, the kernel kills all others there, and their mounts vanish with them.
 fn run_in_namespaces(halves: &[Half], args: &[String]) -> Outcome {
-    if !nix::unistd::geteuid().is_root() {
+    if !luthier_lab::is_root() {
         return Err("its namespaces and mounts need root".into());
     }
 

@@ -2,6 +2,7 @@
 
 use super::{DataDir, create_private_dir};
 use crate::{Error, ErrorKind::DataDir as Kind};
+use luthier_env::Rights;
 use nix::unistd::{Uid, geteuid};
 use std::{
     fmt::Display,
@@ -15,20 +16,19 @@ impl DataDir {
     /// named after the ID, because one machine may run several clusters.
     pub(crate) fn run_dir(&self) -> Result<PathBuf, Error> {
         let user = geteuid();
+        let is_root = Rights::probe().is_root();
         // The root of a node's namespaces has the user's, which it can no longer work out.
         if let Some(dir) = crate::rootless::run_dir() {
-            create_private_dir(dir).map_err(|e| run_dir_error(dir, user, &e))?;
+            create_private_dir(dir).map_err(|e| run_dir_error(dir, &e))?;
             return Ok(dir.to_owned());
         }
         let dir = match std::env::var_os("XDG_RUNTIME_DIR") {
-            _ if user.is_root() => Path::new("/run/luthier").join(&self.id),
+            _ if is_root => Path::new("/run/luthier").join(&self.id),
             Some(base) => Path::new(&base).join("luthier").join(&self.id),
             None => run_dir_in_temp(&std::env::temp_dir(), user, &self.id)?,
         };
-        create_private_dir(&dir).map_err(|e| run_dir_error(&dir, user, &e))?;
-        if !user.is_root()
-            && let Err(error) = self.exempt_from_aging(&dir)
-        {
+        create_private_dir(&dir).map_err(|e| run_dir_error(&dir, &e))?;
+        if !is_root && let Err(error) = self.exempt_from_aging(&dir) {
             warn!(
                 "cannot protect {} from systemd-tmpfiles: {error}",
                 dir.display()
@@ -56,19 +56,18 @@ fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Error> {
         return Ok(legacy);
     }
     let parent = temp.join(format!("luthier-{user}"));
-    create_private_dir(&parent).map_err(|e| run_dir_error(&parent, user, &e))?;
+    create_private_dir(&parent).map_err(|e| run_dir_error(&parent, &e))?;
     if !is_own(&parent) {
         return Err(run_dir_error(
             &parent,
-            user,
             &"not a directory owned by this user",
         ));
     }
     Ok(parent.join(id))
 }
 
-fn run_dir_error(dir: &Path, user: Uid, error: &dyn Display) -> Error {
-    let remedy = if user.is_root() && !crate::rootless::is_active() {
+fn run_dir_error(dir: &Path, error: &dyn Display) -> Error {
+    let remedy = if crate::rootless::is_machine_root() {
         ""
     } else {
         ": set XDG_RUNTIME_DIR to a writable directory that you own"

@@ -11,8 +11,8 @@ pub use lock::Lock;
 
 use super::private_file::{write_private, write_with_mode};
 use crate::rootless::is_active;
-use luthier_env::{Env, decode_text};
-use nix::unistd::{geteuid, gethostname};
+use luthier_env::{Env, Right, Rights, decode_text};
+use nix::unistd::gethostname;
 use serde_json::{Value, json};
 use std::{
     fs::{self, DirBuilder, File},
@@ -215,7 +215,7 @@ fn create_if_missing(path: &Path, is_directory: bool) -> io::Result<()> {
     };
     match created {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        Ok(()) if geteuid().is_root() && !is_active() => {
+        Ok(()) if Rights::probe().require(Right::Owners).is_ok() && !is_active() => {
             let owner = fs::metadata(parent)?;
             lchown(path, Some(owner.uid()), Some(owner.gid()))
         }

@@ -4,7 +4,7 @@ use crate::{
     Error, ErrorKind,
     terms::{LISTEN_ADDRESS, LISTEN_PORT},
 };
-use luthier_env::message;
+use luthier_env::{Right, Rights, message};
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
@@ -86,9 +86,14 @@ fn listen_error(address: SocketAddr, error: &io::Error) -> Error {
                 "port {port} is in use: choose another with {LISTEN_PORT}, or stop its listener"
             )
         }
-        io::ErrorKind::PermissionDenied => {
-            message!("port {port} requires root: choose one above 1023 with {LISTEN_PORT}")
-        }
+        io::ErrorKind::PermissionDenied => match Rights::probe().require(Right::LowPorts) {
+            Err(missing) => {
+                message!("port {port} requires {missing}: choose one above 1023 with {LISTEN_PORT}")
+            }
+            Ok(()) => {
+                message!("port {port} is denied ({error}): choose another with {LISTEN_PORT}")
+            }
+        },
         io::ErrorKind::AddrNotAvailable => {
             message!("{ip} is not an address of this machine: choose another with {LISTEN_ADDRESS}")
         }

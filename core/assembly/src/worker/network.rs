@@ -35,7 +35,7 @@ use crate::{
 use blocked_ports::BlockedPorts;
 use ipnet::IpNet;
 use luthier_core::{Options, Runner};
-use luthier_env::{Env, Message, Term, message};
+use luthier_env::{Env, Message, Rights, Term, message};
 use luthier_net::{NetworkPlugin, ServiceDataplane, UserspaceProxy};
 use luthier_net_kube::{
     Announcements, Enforcement, MeshView, NodeConditions, RoutedRanges, Services,
@@ -268,13 +268,13 @@ fn check_mtu(cx: &Context) -> Result<(), Error> {
 }
 
 /// Returns the reason, if any, why the build, the user or the runtime rule out the built-in pod
-/// network.
+/// network. Root's rights depend on the network namespace, so the start checks them there.
 fn obstacle(kind: NetworkKind, attachment: Attachment) -> Option<Message> {
     let missing: &dyn std::fmt::Display = if !cfg!(feature = "net-linux") {
         &"the feature `net-linux` of luthier"
     } else if kind == NetworkKind::Cni && !cfg!(feature = "net-cni") {
         &"the feature `net-cni` of luthier"
-    } else if !nix::unistd::geteuid().is_root() {
+    } else if !Rights::probe().is_root() {
         &"root"
     } else if attachment == Attachment::Impossible {
         &ATTACHABLE_RUNTIME

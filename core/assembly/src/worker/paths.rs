@@ -12,7 +12,7 @@ mod record;
 use super::{BuiltInRuntime, KUBELET_DIR, RuntimeKind, runtime, settings::Settings};
 use crate::{DataDir, Error, ErrorKind};
 use claim::{Held, LINKS, LOGS, Obstacle, ROOT, release_in, take};
-use luthier_env::Env;
+use luthier_env::{Env, Right, Rights};
 use luthier_net_kube::NodeConditions;
 use luthier_runtime::Facility;
 use std::path::{Path, PathBuf};
@@ -52,7 +52,11 @@ impl StandardPaths {
             return Self::Unwanted;
         }
 
-        match take(env, Path::new(VAR), data).await {
+        let taken = match Rights::probe().require(Right::Mounts) {
+            Ok(()) => take(env, Path::new(VAR), data).await,
+            Err(missing) => Err(Obstacle::Denied(missing)),
+        };
+        match taken {
             Ok(held) => Self::Held(held),
             Err(obstacle) => {
                 settings.note(obstacle.message());
@@ -98,7 +102,7 @@ pub(super) async fn release(env: &Env, data: &DataDir) -> Result<(), Error> {
     })
 }
 
-/// Only containers mount the paths, and only root can provide them.
+/// Only containers mount the paths, and they belong to the machine's root.
 fn is_wanted(settings: &Settings) -> bool {
     let programs = BuiltInRuntime::from(RuntimeKind::Process);
     let has_containers = runtime::built_ins(settings).iter().any(|r| *r != programs)

@@ -2,7 +2,7 @@
 
 use super::{KUBELET_DIR, network, paths, runtime, settings::Settings};
 use crate::{DataDir, Error, ErrorKind, data_dir::explain};
-use luthier_env::{Env, error_chain};
+use luthier_env::{Env, Right, Rights, error_chain};
 use luthier_runtime::{ContainerRuntime, ProcessOptions};
 use std::{path::Path, sync::Arc};
 
@@ -50,7 +50,7 @@ pub(super) async fn purge(env: &Env, data: &DataDir, runtimes: &Runtimes) -> Res
     let left_behind = left_behind.map_or(Ok(()), |root| luthier_kubelet::unmount_volumes(&root));
     let volumes = match volumes.and(left_behind) {
         Ok(()) => paths::release(env, data).await,
-        Err(e) => Err(failed("unmount all volumes", &e)),
+        Err(e) => Err(volumes_error(&e, Rights::probe())),
     };
     let network = network::purge(env, data).await;
     containers?;
@@ -94,6 +94,15 @@ async fn purge_built_in(env: &Env, data: &DataDir, run_dir: &Path) -> Result<(),
     let result = result.and(network::purge_cri(env, data).await);
     // Also after a failure, so that a node can give up a daemon that is gone for good.
     result.and(runtime::record::remove(data))
+}
+
+fn volumes_error(error: &dyn std::error::Error, rights: Rights) -> Error {
+    match rights.require(Right::Mounts) {
+        Err(missing) if !rights.has(Right::Mounts) => {
+            failed(&format!("unmount all volumes without {missing}"), error)
+        }
+        _ => failed("unmount all volumes", error),
+    }
 }
 
 fn containers_error(error: luthier_runtime::Error) -> Error {

@@ -14,7 +14,7 @@ use super::{
     settings::{RuntimeChoice, Settings, invalid},
 };
 use crate::{DataDir, Error, ErrorKind};
-use luthier_env::error_chain;
+use luthier_env::{Rights, error_chain};
 use luthier_runtime::{ContainerRuntime, NetworkOwner, ProcessOptions, ProcessRuntime, Router};
 use std::sync::Arc;
 
@@ -43,9 +43,10 @@ fn missing_for(runtime: &BuiltInRuntime) -> Option<String> {
         BuiltInRuntime::Docker(_) => ("docker", cfg!(feature = "docker")),
     };
     if is_built {
+        // Root's local runtime opens whatever its capabilities, and reports what it lacks.
         // A daemon's containers are outside the user namespace of a node without root.
         let is_root = match runtime {
-            BuiltInRuntime::Local(_) => nix::unistd::geteuid().is_root(),
+            BuiltInRuntime::Local(_) => Rights::probe().is_root(),
             _ => crate::rootless::is_machine_root(),
         };
         (!is_root).then(|| "root".into())
@@ -217,7 +218,7 @@ async fn open_local(cx: &Context, kind: RuntimeKind, attached: bool) -> Opened {
             "`with_network` requires network namespaces, which are not allowed here",
         ));
     }
-    if !nix::unistd::geteuid().is_root() {
+    if !Rights::probe().is_root() {
         settings.note(
             "not root: container images cannot run. Pods run host programs (image: host:/path), \
              and limits apply per process",

@@ -7,7 +7,6 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use kube::{Api, Client, Config};
 use luthier::env::Env;
 use luthier_lab::{Daemon, output, wait};
-use nix::unistd::geteuid;
 use serde_json::json;
 use std::{
     fmt::Debug,
@@ -104,7 +103,7 @@ struct Cluster {
 impl Cluster {
     fn new() -> Self {
         let dir = Workdir::new();
-        let user = geteuid().is_root().then_some(NOBODY_ID);
+        let user = luthier_lab::is_root().then_some(NOBODY_ID);
         chown(dir.path(), user, user).unwrap();
         let program = File::open(LUTHIER).unwrap();
         Self { dir, program, user }

@@ -78,7 +78,7 @@ fn single_server_is_shown_and_its_snapshots_are_listed_until_its_store_is_damage
     // A node without container images says so, and not that the name is invalid.
     sandbox.sh("luthier kubectl run web --image=nginx -- --help
         kubectl wait pod/web --timeout=2m --for=jsonpath='{..waiting.reason}'=ErrImageUnsupported
-        until kubectl get events | grep 'Warning.*runs as root'; do sleep 0.2; done");
+        until kubectl get events | grep 'Warning.*a runtime other than'; do sleep 0.2; done");
     let arguments =
         sandbox.sh("unset KUBECONFIG; luthier kubectl -d data get pod web -o jsonpath={..args}");
     assert_eq!(arguments, r#"["--help"]"#);

@@ -16,7 +16,7 @@ use account::PodAccount;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::Api;
 use luthier_containers::credentials::{Account, Keyring, Requester};
-use luthier_env::{Backoff, Env};
+use luthier_env::{Backoff, Env, Right, Rights};
 use luthier_kube::ApiError;
 use luthier_runtime::{
     Auth, ErrorKind, Image, ImageFailure, ImageReference, ImageService, OnProgress, Progress,
@@ -205,14 +205,27 @@ pub(crate) async fn ensure(
 fn unsupported_image(name: &str, prefixes: &[String]) -> String {
     let remedy = match prefixes {
         [only] if only == ImageReference::HOST_PROGRAM_PREFIX => {
-            ". Container images need a node that runs as root, with a runtime other than `process`"
+            format!(
+                ". Container images need {}",
+                needs_of_images(Rights::probe())
+            )
         }
-        _ => "",
+        _ => String::new(),
     };
     format!(
         "this node cannot run the image {name:?}: it runs only images that begin with `{}`{remedy}",
         prefixes.join("` or `")
     )
+}
+
+/// Returns what a node that runs only host programs needs for images.
+fn needs_of_images(rights: Rights) -> String {
+    const RUNTIME: &str = "a runtime other than `process`";
+    match rights.require(Right::Namespaces) {
+        Ok(()) => format!("{RUNTIME}, on a machine that allows namespaces"),
+        Err(missing) if rights.is_root() => format!("a node with {missing}, and {RUNTIME}"),
+        Err(_) => format!("a node that runs as root, with {RUNTIME}"),
+    }
 }
 
 fn is_invalid_name(e: &luthier_runtime::Error) -> bool {
@@ -333,5 +346,22 @@ async fn pull_secret(
         )
         .await
         .ok_or(e),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_without_images_asks_for_root_only_if_it_is_not_root() {
+        let needs = |is_root, rights: &[Right]| needs_of_images(Rights::of(is_root, rights));
+        assert!(needs(false, &[]).contains("runs as root"));
+
+        let in_container = needs(true, &[Right::Owners]);
+        assert!(in_container.contains("CAP_SYS_ADMIN") && !in_container.contains("root"));
+
+        let privileged = needs(true, &[Right::Namespaces]);
+        assert!(privileged.starts_with("a runtime other than") && !privileged.contains("root"));
     }
 }

@@ -18,10 +18,9 @@ use crate::{
     },
 };
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, HostPathVolumeSource, Pod, Volume};
-use luthier_env::lock;
+use luthier_env::{Right, Rights, lock};
 use luthier_macros::async_impl;
 use luthier_runtime::MappedIds;
-use nix::unistd::geteuid;
 use std::{
     fs, io,
     os::unix::fs::{PermissionsExt, chown, symlink},
@@ -287,12 +286,13 @@ pub(super) fn fs_group(pod: &Pod) -> Option<FsGroup> {
     })
 }
 
-/// Returns whether a change of a file's group has failed for lack of the machine's root. In a user
+/// Returns whether a change of a file's group has failed for lack of a right. In a user
 /// namespace, a group that is not mapped is invalid.
 fn is_beyond_the_agent(error: &io::Error) -> bool {
-    let is_machine_root = geteuid().is_root() && MappedIds::read().is_none();
+    let may_give_any =
+        Rights::probe().require(Right::Owners).is_ok() && MappedIds::read().is_none();
     let kinds = [io::ErrorKind::PermissionDenied, io::ErrorKind::InvalidInput];
-    !is_machine_root && kinds.contains(&error.kind())
+    !may_give_any && kinds.contains(&error.kind())
 }
 
 /// The setup of one pod's volumes. Each step can be repeated after a kill at any point.
@@ -345,7 +345,9 @@ impl Setup {
                 if self.may_mount && attributes.ensure_huge(at, page_bytes)? {
                     Ok(None)
                 } else {
-                    Err(io::Error::other("mounting huge pages needs root"))
+                    Err(io::Error::other(
+                        "mounting huge pages needs the machine's CAP_SYS_ADMIN",
+                    ))
                 }
             }
             Plan::Memory { size_bytes } => {
@@ -356,7 +358,8 @@ impl Setup {
                     size_bytes,
                 };
                 let on_disk = !(self.may_mount && tmpfs.ensure(at)?) && self.directory(at)?;
-                Ok(on_disk.then_some("it is on disk: tmpfs needs root"))
+                Ok(on_disk
+                    .then_some("it is on disk: the node may not mount a tmpfs (CAP_SYS_ADMIN)"))
             }
             Plan::Link {
                 source,
@@ -409,7 +412,9 @@ impl Setup {
         }
         let limitation = match fs_group.map_or(Ok(()), |group| group.apply(&target)) {
             Ok(()) => None,
-            Err(e) if is_beyond_the_agent(&e) => Some("fsGroup was not applied: that needs root"),
+            Err(e) if is_beyond_the_agent(&e) => {
+                Some("fsGroup was not applied: the node may not change those files (CAP_CHOWN)")
+            }
             Err(e) => {
                 let why = format!("cannot apply fsGroup to {}: {e}", target.display());
                 return Err(io::Error::other(why));

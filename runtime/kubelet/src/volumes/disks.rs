@@ -11,6 +11,7 @@
 //! Every function blocks.
 
 use super::record;
+use luthier_env::{Right, Rights};
 use luthier_fstree::{Mount, MountTable, entries};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
@@ -188,9 +189,11 @@ fn write(root: &Path, name: &str, disk: &Value) -> io::Result<()> {
     luthier_directory::create_folder(&folder)?;
     record::write(&file, disk)?;
 
-    if let Some(user) = user.filter(|user| user.uid() != 0 && nix::unistd::geteuid().is_root()) {
+    let rights = Rights::probe();
+    if let Some(user) = user.filter(|user| user.uid() != 0 && rights.is_root()) {
         for path in created {
-            lchown(path, Some(user.uid()), Some(user.gid()))?;
+            lchown(path, Some(user.uid()), Some(user.gid()))
+                .map_err(|error| rights.explain(Right::Owners, error))?;
         }
     }
     Ok(())

@@ -27,7 +27,7 @@ impl FsGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nix::unistd::{getegid, geteuid};
+    use nix::unistd::getegid;
     use std::{
         fs,
         os::unix::fs::{MetadataExt, PermissionsExt, symlink},
@@ -46,7 +46,7 @@ mod tests {
         }
         chmod("v/sub", 0o700).unwrap();
         symlink(at("outside"), at("v/link")).unwrap();
-        let id = if geteuid().is_root() {
+        let id = if luthier_lab::is_root() {
             2000
         } else {
             getegid().as_raw()

@@ -9,6 +9,7 @@ use crate::{
     owners::{Ownership, mapped_ids},
     tar_reader::{Header, Kind, Time},
 };
+use luthier_env::{Right, Rights};
 use nix::{
     fcntl::AT_FDCWD,
     sys::{
@@ -95,7 +96,8 @@ pub(super) fn create_node(path: &Path, header: &Header) -> io::Result<()> {
 /// Sets the owner, the extended attributes, the mode and the times.
 pub(super) fn set_metadata(path: &Path, header: &Header, owner: Ownership) -> io::Result<()> {
     // The owner comes first, because its change clears the set-uid bit and the capabilities
-    lchown(path, Some(owner.uid), Some(owner.gid))?;
+    lchown(path, Some(owner.uid), Some(owner.gid))
+        .map_err(|error| Rights::probe().explain(Right::Owners, error))?;
 
     for (name, value) in &header.attributes {
         if attributes::is_of_image(name) {

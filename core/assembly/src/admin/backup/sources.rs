@@ -65,7 +65,7 @@ impl Sources {
         }
 
         #[cfg(feature = "oci")]
-        if nix::unistd::geteuid().is_root() {
+        if luthier_env::Rights::probe().is_root() {
             let found = luthier_runtime_oci::ImportedFiles::of(&store);
             let found = found.map_err(|e| Error::caused(crate::ErrorKind::Runtime, &e))?;
             for path in found.paths().to_vec() {

@@ -136,7 +136,9 @@ fn describe(failures: &[(String, Failure)], first_allowed: u16) -> String {
                 lowest.unwrap_or_default()
             ),
             ErrorKind::AddrInUse => "stop the program that has the port, or use another".to_owned(),
-            ErrorKind::Unsupported => "use TCP or UDP, or run the node as root with nft".to_owned(),
+            ErrorKind::Unsupported => {
+                "use TCP or UDP, or run the node as root with CAP_NET_ADMIN and nft".to_owned()
+            }
             _ => "use another address or port".to_owned(),
         };
         if !remedies.contains(&remedy) {

@@ -5,6 +5,7 @@ mod dns;
 mod faults;
 mod own_pods;
 mod peers;
+mod removal;
 mod stray_addresses;
 mod taken_ranges;
 pub(super) mod traffic;
@@ -18,7 +19,7 @@ use faults::Dataplanes;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use luthier_core::{Options, Runner};
-use luthier_env::{Env, message};
+use luthier_env::{Env, Right, Rights, message};
 use luthier_net::{NetworkPlugin, PolicyDataplane, Wrapped};
 use luthier_net_dns::Zone;
 use luthier_net_kube::{Announcements, MeshView, NodeConditions, Policies, Ranges};
@@ -26,6 +27,7 @@ use luthier_net_linux::{
     LinkAnnouncer, Mode, NftPolicies, NodeId, PodNetwork as Engine, PodNetworkOptions,
 };
 use luthier_net_node::{NetworkOptions, NodeNetwork};
+use removal::Traces;
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 use taken_ranges::{WithRemedies, with_remedy};
 
@@ -61,6 +63,14 @@ pub(super) async fn start(
     let id = node_id(&cx.data)?;
     // Whether an earlier process left the network behind, possibly with running pods.
     let inherited = nix::net::if_::if_nametoindex(id.device().as_str()).is_ok();
+    if let Err(missing) = Rights::probe().require(Right::Network) {
+        let why = format!("a pod network requires {missing}");
+        if inherited || cx.settings.network.is_some() {
+            return Err(kind_error(kind, ErrorKind::Network, &why));
+        }
+        return Ok(Err(why));
+    }
+
     let opened = open(cx, id, options(cx, kind, id)?).await;
     let opened = match opened {
         Ok(opened) => opened,
@@ -348,10 +358,17 @@ pub(super) async fn check_not_abandoned(cx: &Context) -> Result<(), Error> {
 /// Removes the node's DNS, interfaces, routes, tables and firewall rules, and restores the sysctls.
 pub(in crate::worker) async fn purge(env: &Env, data: &DataDir) -> Result<(), Error> {
     let directory = data.join(DIRECTORY);
+    let is_due = removal::is_due(Traces::of(data), Rights::probe()).map_err(|missing| {
+        let message = format!(
+            "an earlier start has created the pod network in {}, and removing it requires \
+             {missing}",
+            directory.display()
+        );
+        Error::message(ErrorKind::Network, message)
+    })?;
+
     let mut result = cni::purge(env, data).await;
-    // A node may have rules, and no file of its own in the directory.
-    let may_have_rules = nix::unistd::geteuid().is_root() && data.join("agent/agent-id").exists();
-    if directory.is_dir() && (may_have_rules || !data.is_foreign(DIRECTORY)) {
+    if is_due {
         data.reserve(crate::data_dir::Part::Network)?;
         let mut options = NetworkOptions::new(node_id(data)?, directory);
         match data.run_dir() {

@@ -8,7 +8,7 @@ use crate::{
     DataDir,
     terms::{PURGE_OTHER_NODE, REMOVE_STANDARD_PATHS},
 };
-use luthier_env::Env;
+use luthier_env::{Env, MissingRight, Right, Rights};
 use luthier_fstree::{Event, MountTable, Next};
 use std::{
     fmt,
@@ -72,6 +72,8 @@ pub(crate) enum Obstacle {
     OtherNode(PathBuf),
     /// This path is not a directory, or has files or mounts in it.
     Occupied(PathBuf),
+    /// This process may not mount.
+    Denied(MissingRight),
     Failed(io::Error),
 }
 
@@ -241,7 +243,9 @@ fn give_back(var: &Path, file: &RecordFile, record: &Record) -> io::Result<()> {
     for place in &PLACES {
         let target = var.join(place.path);
         if is_bound(var, record, place) {
-            mounts::detach(&target).map_err(named("unmount", &target))?;
+            mounts::detach(&target)
+                .map_err(|error| Rights::probe().explain(Right::Mounts, error))
+                .map_err(named("unmount", &target))?;
         }
         if record.created.contains(place.path)
             && let Err(error) = fs::remove_dir(&target)
@@ -323,7 +327,7 @@ impl Obstacle {
         match self {
             Self::OtherNode(_) => "HeldByAnotherNode",
             Self::Occupied(_) => "NotEmpty",
-            Self::Failed(_) => "CannotMount",
+            Self::Denied(_) | Self::Failed(_) => "CannotMount",
         }
     }
 
@@ -331,6 +335,7 @@ impl Obstacle {
         let remedy: &str = match self {
             Self::OtherNode(_) => &format!("If it is no longer needed, {PURGE_OTHER_NODE}"),
             Self::Occupied(_) => "Move that away if no other kubelet uses it",
+            Self::Denied(_) => "Grant that",
             Self::Failed(_) => "Remove that cause",
         };
         format!(
@@ -345,6 +350,7 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::OtherNode(data) => write!(f, "the node in {} has them", data.display()),
+            Self::Denied(missing) => write!(f, "mounting them requires {missing}"),
             Self::Occupied(path) => {
                 write!(f, "{} has files or mounts, or is a link", path.display())
             }

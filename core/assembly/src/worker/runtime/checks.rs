@@ -7,7 +7,7 @@ use crate::{
     worker::settings::{Settings, invalid},
 };
 use luthier_apimachinery::name::is_label;
-use luthier_env::message;
+use luthier_env::{Right, Rights, message};
 use luthier_runtime::{NetworkOwner, Shim};
 
 /// Checks that the settings fit the runtimes and this machine, and that the shim can start.
@@ -107,7 +107,9 @@ fn check_machine(settings: &Settings, runtime: &BuiltInRuntime) -> Result<(), Er
     if is_strict && *kind == RuntimeKind::Oci {
         let allowed = || luthier_runtime::shim::may_isolate().err();
         let denied = || allowed().map(|e| format!("namespaces, which are not allowed here ({e})"));
-        if let Some(missing) = missing_for(runtime).or_else(denied) {
+        let right = Rights::probe().require(Right::Namespaces);
+        let lacking = right.err().map(|missing| missing.to_string());
+        if let Some(missing) = missing_for(runtime).or(lacking).or_else(denied) {
             return Err(invalid(message!("{RUNTIME_OCI} requires {missing}")));
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{BuiltInRuntime, Opened, record, start_error};
 use crate::{DataDir, Error, ErrorKind};
-use luthier_env::Env;
+use luthier_env::{Env, Right, Rights};
 use luthier_runtime::{ContainerRuntime, ProcessOptions, ProcessRuntime, Router};
 use std::{fs, sync::Arc, time::Duration};
 
@@ -77,7 +77,8 @@ async fn open_one(env: &Env, data: &DataDir, name: &str) -> Opened {
 }
 
 async fn open_local(env: &Env, data: &DataDir) -> Opened {
-    let has_network = nix::unistd::geteuid().is_root() && data.join("network/state").exists();
+    let may_isolate = Rights::probe().require(Right::Namespaces).is_ok();
+    let has_network = may_isolate && data.join("network/state").exists();
     let process = ProcessOptions::new(data.run_dir()?).with_pod_network(has_network);
     #[cfg(feature = "rootless")]
     let process = super::in_namespaces(process)?;

@@ -23,7 +23,7 @@ impl User {
     pub(super) fn new() -> Self {
         luthier_lab::require::programs(&["unshare", "busybox"]);
         let home = tempfile::tempdir().unwrap();
-        if nix::unistd::geteuid().is_root() {
+        if luthier_lab::is_root() {
             chown(&home, Some(NOBODY), Some(NOBODY)).unwrap();
         }
         let user = Self { home };
@@ -52,7 +52,7 @@ impl User {
         command
             .current_dir(&self.home)
             .env("TMPDIR", self.home.path());
-        if nix::unistd::geteuid().is_root() {
+        if luthier_lab::is_root() {
             command.uid(NOBODY).gid(NOBODY);
         }
         command

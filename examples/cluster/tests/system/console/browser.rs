@@ -33,7 +33,7 @@ impl Browser {
             .args(["-c", START])
             .arg(chromium)
             .args(FLAGS.split(' '))
-            .args(nix::unistd::geteuid().is_root().then_some("--no-sandbox"))
+            .args(luthier_lab::is_root().then_some("--no-sandbox"))
             .arg(format!("--user-data-dir={}/chromium", dir.display()))
             .arg("about:blank")
             .env("HOME", dir)

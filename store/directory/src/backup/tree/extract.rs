@@ -8,6 +8,7 @@ use crate::{
     },
     create_private_dir,
 };
+use luthier_env::{Right, Rights};
 use luthier_fstree::attributes;
 use nix::{
     fcntl::AT_FDCWD,
@@ -15,7 +16,6 @@ use nix::{
         stat::{UtimensatFlags, utimensat},
         time::TimeSpec,
     },
-    unistd::geteuid,
 };
 use std::{
     collections::BTreeMap,
@@ -179,6 +179,7 @@ struct Extraction {
     fills_folders: bool,
     /// The folders below the root that the target has, if those are filled.
     found: Vec<Entry>,
+    rights: Rights,
 }
 
 impl Extraction {
@@ -209,6 +210,7 @@ impl Extraction {
             is_present: false,
             fills_folders: false,
             found: Vec::new(),
+            rights: Rights::probe(),
         })
     }
 
@@ -255,6 +257,7 @@ impl Extraction {
             symlink(fs::read_link(&self.source)?, &self.root).map(|()| 0)
         } else if self.source.is_dir() {
             luthier_fstree::copy(&self.source.canonicalize()?, &self.root)
+                .map_err(|error| self.rights.explain(Right::Owners, error))
         } else {
             fs::copy(&self.source, &self.root).map(|_| 0)
         }
@@ -355,7 +358,7 @@ impl Extraction {
     fn set_metadata(&self, path: &Path, entry: &Entry) -> io::Result<()> {
         // The owner comes first, because its change clears capabilities and the set-uid bit.
         if self.role != Role::Server {
-            set_owner(path, entry)?;
+            set_owner(path, entry, self.rights)?;
             for (name, value) in &entry.attributes {
                 self.set_attribute(path, &CString::new(name.as_slice())?, value.as_slice())?;
             }
@@ -395,9 +398,9 @@ fn is_same_link(a: &Path, b: &Path) -> bool {
     fs::read_link(a).is_ok_and(|a| fs::read_link(b).is_ok_and(|b| a == b))
 }
 
-fn set_owner(path: &Path, entry: &Entry) -> io::Result<()> {
+fn set_owner(path: &Path, entry: &Entry, rights: Rights) -> io::Result<()> {
     // ID 0 stands for the user of the node.
-    let is_root = geteuid().is_root();
+    let is_root = rights.is_root();
     let [user, group] = [entry.user, entry.group].map(|id| (is_root || id != 0).then_some(id));
     let changed = lchown(path, user, group).or_else(|error| {
         if error.kind() != ErrorKind::InvalidInput {
@@ -407,9 +410,13 @@ fn set_owner(path: &Path, entry: &Entry) -> io::Result<()> {
         lchown(path, user, group)
     });
     changed.map_err(|e| {
+        let remedy = match rights.require(Right::Owners) {
+            Err(missing) if is_root => format!("with {missing}"),
+            _ => "as root, or as a user with newuidmap and ranges in /etc/subuid and /etc/subgid"
+                .to_owned(),
+        };
         let text = format!(
-            "cannot give it to {}:{}: {e}. Restore as root, or as a user with newuidmap and \
-             ranges in /etc/subuid and /etc/subgid",
+            "cannot give it to {}:{}: {e}. Restore {remedy}",
             entry.user, entry.group
         );
         io::Error::new(e.kind(), text)
