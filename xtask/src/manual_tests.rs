@@ -112,6 +112,9 @@ fn tutorials_have_the_dependencies_of_the_readme_and_existing_features() {
     ];
 
     for line in manifests.iter().flat_map(Block::lines) {
+        if line == "[dev-dependencies]" {
+            continue;
+        }
         if !line.starts_with("luthier = ") {
             assert!(readme.contains(&line), "{line}");
             continue;

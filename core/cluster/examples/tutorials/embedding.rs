@@ -1,11 +1,10 @@
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use luthier::worker::{NetworkKind, RuntimeKind};
-use luthier::{ControlPlane, env::Env, kube::shutdown_signal};
+use luthier::cluster::{ControlPlane, Env, NetworkKind, RuntimeKind, shutdown_signal};
 use std::error::Error;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    luthier::run_if_asked();
+    luthier::cluster::run_if_asked();
     tokio::runtime::Runtime::new()?.block_on(serve())
 }
 

@@ -39,7 +39,7 @@ const PROGRAMS: [(&str, fn() -> ExitCode); 5] = [
 
 fn main() -> ExitCode {
     // A pod's shim is started without the name of a program.
-    luthier::run_if_asked();
+    luthier::cluster::run_if_asked();
 
     let wanted = std::env::args().nth(1).unwrap_or_default();
     let Some((_, run)) = PROGRAMS.iter().find(|(name, _)| *name == wanted) else {

@@ -1,6 +1,6 @@
 use k8s_openapi::api::core::v1::ConfigMap;
-use luthier::kube::{Controller, Operator, Parts, ReconcileResult, Writer};
-use luthier::{core::Next, env::Env, kube::shutdown_signal};
+use luthier::operator::{Controller, Env, Next, Operator, Parts};
+use luthier::operator::{ReconcileResult, Writer, shutdown_signal};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use luthier::testing::{Identity, Result, TestCluster};
+    use luthier::operator::testing::{Identity, Result, TestCluster};
 
     pub(super) async fn publish_shop(c: TestCluster) -> Result {
         c.install::<Site>().await?;

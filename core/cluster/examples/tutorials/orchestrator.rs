@@ -1,6 +1,5 @@
-use luthier::orchestrator::fleet::*;
-use luthier::sched::{PodInfo, Resources};
-use luthier::sim::Sim;
+use luthier::fleet::testing::{Sim, SimulatedMachines};
+use luthier::fleet::*;
 use std::{collections::BTreeMap, sync::Mutex};
 
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
@@ -21,7 +20,7 @@ struct Hypervisor {
     runs: Mutex<BTreeMap<String, State>>,
 }
 
-#[luthier::async_trait]
+#[async_trait]
 impl Driver<Vm> for Hypervisor {
     async fn start(&self, id: &str, vm: &Vm) -> Result<(), DriverError> {
         self.runs.lock().unwrap().entry(id.to_owned()).or_insert_with(|| {
@@ -53,7 +52,7 @@ fn start_agent(machine: &Machine, host: &'static str, token: String) {
 }
 
 fn main() -> Result<()> {
-    luthier::sim::run(1, scenario)
+    testing::run(1, scenario)
 }
 
 async fn scenario(sim: Sim) -> Result<()> {

@@ -1,6 +1,6 @@
 use k8s_openapi::api::core::v1::{ConfigMap, ServiceAccount};
-use luthier::kube::{Controller, Operator, ReconcileResult, Writer};
-use luthier::{core::Next, testing::{Identity, TestCluster}};
+use luthier::operator::testing::{Identity, TestCluster};
+use luthier::operator::{Controller, Next, Operator, ReconcileResult, Writer};
 use std::sync::Arc;
 
 async fn greet(account: Arc<ServiceAccount>, writer: Writer) -> ReconcileResult {

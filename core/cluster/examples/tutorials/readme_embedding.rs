@@ -1,6 +1,6 @@
 use k8s_openapi::api::core::v1::Namespace;
 use kube::{Api, ResourceExt};
-use luthier::{ControlPlane, env::Env};
+use luthier::cluster::{ControlPlane, Env};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
