@@ -79,7 +79,6 @@ fn every_annotation_and_label_of_luthier_is_in_the_table() {
     ];
     let folders = [
         "core",
-        "examples/cluster/src",
         "net",
         "runtime",
         "sched",

@@ -5,6 +5,7 @@ use crate::{
     args::{Agent, JoinToken, record},
     machine::shutdown_signal,
     node,
+    own_parts::OwnParts,
     progress::Progress,
 };
 use luthier_assembly::{DataDir, Worker};
@@ -12,7 +13,7 @@ use luthier_core::MetricSet;
 use luthier_env::Env;
 use luthier_kube::Monitoring;
 
-pub(crate) async fn run(args: Agent) -> Outcome {
+pub(crate) async fn run(args: Agent, parts: &OwnParts) -> Outcome {
     let env = Env::real();
     let shutdown = shutdown_signal(&env);
     // First, so that a start without any server creates no directory.
@@ -33,7 +34,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
         (server.context(format!("cannot serve metrics on {address}"))?).detach();
     }
     let progress = Progress::new(&env);
-    let builder = Worker::builder(env).data_dir(&data).join(servers);
+    let builder = Worker::builder(env.clone()).data_dir(&data).join(servers);
     let mut builder = node::configure(builder, &args.node, &data, &progress)?;
     if let Some(token) = token(&args.token)? {
         builder = builder.with_token(token);
@@ -47,7 +48,7 @@ pub(crate) async fn run(args: Agent) -> Outcome {
     // Startup waits for the server without a timeout.
     let worker = luthier_env::select! {
         () = shutdown.cancelled() => return Ok(()),
-        worker = builder.start() => worker?,
+        worker = node::start(builder, &env, &data, parts) => worker?,
     };
     args.node.record.save(data.path());
     progress.done("pods can run here; they keep running when the agent exits");

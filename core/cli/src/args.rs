@@ -608,18 +608,18 @@ fn host(text: &str) -> Result<String, InvalidValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Cli;
+    use crate::cli::Root;
     use clap::CommandFactory;
     use clap::Parser;
 
     #[test]
     fn clap_definitions_are_consistent() {
-        Cli::command().debug_assert();
+        Root::command().debug_assert();
     }
 
     #[test]
     fn unusable_flag_values_are_rejected() {
-        let parse = |flag| Cli::try_parse_from(["luthier", "server", flag]);
+        let parse = |flag| Root::try_parse_from(["luthier", "server", flag]);
         for flag in [
             "--tls-san=a b",
             "--node-monitor-grace-period=0",

@@ -38,6 +38,8 @@ pub(crate) struct Record {
     pub(crate) previous_contexts: Vec<String>,
     /// The encoded CA, by which the cluster's entries are recognized.
     pub(crate) authority: Option<String>,
+    /// The name of the program that created the cluster, if that has parts of its own.
+    pub(crate) program: Option<String>,
 }
 
 /// Accepts a name that is valid for a folder, a context and a node.
@@ -135,6 +137,14 @@ impl Cluster {
         format!("{CONTEXT_PREFIX}{}", self.name)
     }
 
+    /// Returns the command that starts the cluster, for a message.
+    pub(crate) fn start_command(&self) -> String {
+        // That command reports a damaged record.
+        let program = self.record().ok().and_then(|record| record.program);
+        let program = program.as_deref().unwrap_or("luthier");
+        format!("{program} cluster start {}", self.name)
+    }
+
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.folder.join("data")
     }
@@ -179,6 +189,7 @@ impl Cluster {
             "kubeconfigs": record.kubeconfigs,
             "previousContexts": record.previous_contexts,
             "authority": record.authority,
+            "program": record.program,
         });
         let file = self.record_file();
         replace_file(&file, format!("{value:#}\n").as_bytes()).context(file.display())
@@ -193,6 +204,7 @@ impl Record {
             kubeconfigs: list("kubeconfigs")?,
             previous_contexts: list("previousContexts")?,
             authority: value["authority"].as_str().map(str::to_owned),
+            program: value["program"].as_str().map(str::to_owned),
         })
     }
 }

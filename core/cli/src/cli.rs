@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 mod conflicts;
+mod own_conflicts;
 mod rehearsal;
 
 use crate::{
@@ -25,7 +26,7 @@ use clap::{Parser, Subcommand};
         LUTHIER_LOG sets the log filter, such as `info` or `luthier_kube=debug`. The default \
         level is `warn`."
 )]
-pub(crate) struct Cli {
+pub(crate) struct Root {
     #[command(subcommand)]
     pub(crate) command: Command,
     #[command(flatten)]

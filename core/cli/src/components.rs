@@ -5,6 +5,7 @@ use crate::{
     args::{ComponentOptions, Controllers, Kubeconfig, Scheduler},
     failure::Context,
     machine::shutdown_signal,
+    own_parts::OwnParts,
     progress::Progress,
 };
 use kube::Client;
@@ -43,8 +44,8 @@ fn root_ca(api: &Kubeconfig) -> Outcome<Option<String>> {
     Ok(authority.map(|pem| luthier_pki::only_certificates(&pem)))
 }
 
-pub(crate) async fn scheduler(args: Scheduler) -> Outcome {
-    let (configuration, profiles) = scheduler_config(args.config.as_deref())?;
+pub(crate) async fn scheduler(args: Scheduler, parts: &OwnParts) -> Outcome {
+    let (configuration, profiles) = scheduler_config(args.config.as_deref(), parts)?;
     let api = configuration.kubeconfig().map_or(args.api, Kubeconfig::at);
     let env = Env::real();
     let client = args.component.connection.client(&env, &api)?;
@@ -66,23 +67,33 @@ pub(crate) fn proxies() -> luthier_outbound::Proxies {
     luthier_outbound::Proxies::from_variables(|name| std::env::var(name).ok())
 }
 
-/// Loads a KubeSchedulerConfiguration file, or returns the defaults if `path` is `None`.
-pub(crate) fn scheduler_config(path: Option<&Path>) -> Outcome<(Configuration, Profiles)> {
-    scheduler_config_with(path, proxies())
+/// Loads a KubeSchedulerConfiguration file, or the defaults if `path` is `None`, and adds the
+/// program's own plugins and profiles.
+pub(crate) fn scheduler_config(
+    path: Option<&Path>,
+    parts: &OwnParts,
+) -> Outcome<(Configuration, Profiles)> {
+    scheduler_config_with(path, proxies(), parts)
 }
 
 /// As [`scheduler_config`], with the proxies through which extenders are called.
 pub(crate) fn scheduler_config_with(
     path: Option<&Path>,
     proxies: luthier_outbound::Proxies,
+    parts: &OwnParts,
 ) -> Outcome<(Configuration, Profiles)> {
     let Some(path) = path else {
-        return Ok(Default::default());
+        let defaults = Configuration::default();
+        let profiles = parts.profiles(&defaults);
+        return Ok((
+            defaults,
+            profiles.context("this program's scheduler plugins")?,
+        ));
     };
     let text = crate::text_file::read(path)?;
     let read = Configuration::parse(&text)
         .map(|file| file.with_proxies(proxies))
-        .and_then(|file| file.profiles().map(|profiles| (file, profiles)));
+        .and_then(|file| parts.profiles(&file).map(|profiles| (file, profiles)));
     read.map_err(|errors| {
         let (path, errors) = (path.display(), Vec::from_iter(errors.iter()).join("\n  "));
         format!("{path} is not a valid scheduler configuration:\n  {errors}").into()

@@ -27,6 +27,7 @@ use crate::{
     discovery,
     invocation::Invocation,
     output::{print, wrap},
+    own_parts::OwnParts,
     unit::{Manager, Unit},
 };
 use cause::Cause;
@@ -64,11 +65,11 @@ struct Skipped(&'static str);
 /// The result of a check, which has passed if it has found no problem.
 type Findings = Result<Vec<Problem>, Skipped>;
 
-pub(crate) async fn run(args: &Doctor, invocation: &Invocation) -> Outcome {
-    let of_service = flags_of_service(invocation)?;
+pub(crate) async fn run(args: &Doctor, invocation: &Invocation, parts: &OwnParts) -> Outcome {
+    let of_service = flags_of_service(invocation, parts)?;
     let checked = of_service.as_ref().unwrap_or(invocation);
     let start = match &checked.cli.command {
-        Command::Doctor(flags) => Start::new(flags).await,
+        Command::Doctor(flags) => Start::new(flags, parts).await,
         _ => unreachable!("the command is `doctor`"),
     };
     if args.verbose {
@@ -165,7 +166,7 @@ fn render(name: &str, findings: &Findings, is_verbose: bool) -> String {
 }
 
 /// Returns the flags of the installed service, unless something else describes a start.
-fn flags_of_service(invocation: &Invocation) -> Outcome<Option<Invocation>> {
+fn flags_of_service(invocation: &Invocation, parts: &OwnParts) -> Outcome<Option<Invocation>> {
     let mut flags = invocation.command.get_arguments();
     let describes_start = flags.any(|arg| {
         let is_own = arg.get_id() == "verbose" || arg.is_global_set();
@@ -188,7 +189,7 @@ fn flags_of_service(invocation: &Invocation) -> Outcome<Option<Invocation>> {
     let mut words = Vec::from(["luthier", "doctor"].map(OsString::from));
     words.extend((role == "agent").then(|| OsString::from("--agent")));
     words.extend(flags.iter().map(OsString::from));
-    match Invocation::parse(words) {
+    match Invocation::parse(words, parts) {
         Ok(parsed) => Ok(Some(parsed)),
         Err(error) => {
             let cause = crate::usage_error::cause(&error);

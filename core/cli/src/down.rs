@@ -2,10 +2,11 @@
 //! machine.
 
 use crate::{
-    Outcome, catalog, down_request::Request, leftover_pods::end_pods, output::announce, rootless,
+    Outcome, catalog, denial, down_request::Request, leftover_pods::end_pods, output::announce,
+    own_parts::OwnParts, rootless,
 };
 use luthier_assembly::DataDir;
-use luthier_env::Env;
+use luthier_env::{Env, Right, Rights};
 use nix::{
     errno::Errno,
     sys::signal::{Signal, kill},
@@ -17,8 +18,8 @@ use std::{fs::File, io, path::Path, time::Duration};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) async fn run(path: &Path, grace_limit: Duration) -> Outcome {
-    stop_and_purge(path, grace_limit).await?;
+pub(crate) async fn run(path: &Path, grace_limit: Duration, parts: &OwnParts) -> Outcome {
+    stop_and_purge(path, grace_limit, parts).await?;
     announce(&format!(
         "the cluster is stopped on this machine; its data is kept in {}",
         path.display()
@@ -28,14 +29,20 @@ pub(crate) async fn run(path: &Path, grace_limit: Duration) -> Outcome {
 
 /// Stops the process in the data directory at `path` and removes its pods. Returns the directory,
 /// locked.
-pub(crate) async fn stop_and_purge(path: &Path, grace_limit: Duration) -> Outcome<DataDir> {
+pub(crate) async fn stop_and_purge(
+    path: &Path,
+    grace_limit: Duration,
+    parts: &OwnParts,
+) -> Outcome<DataDir> {
     // The lock in another program's directory names a process that must not be stopped.
     let fault = File::open(path.join("id")).err().map(|error| error.kind());
     if fault.is_some() || !DataDir::has_own(path, "id") {
         let path = path.display();
         return Err(match fault {
             Some(io::ErrorKind::PermissionDenied) => {
-                format!("{path} belongs to another user: use sudo")
+                let remedy =
+                    denial::remedy(Rights::probe(), Right::AllFiles, "run this as that user");
+                format!("{path} belongs to another user: {remedy}")
             }
             _ => format!(
                 "{path} is not a Luthier data directory: set --data-dir{}",
@@ -73,7 +80,7 @@ pub(crate) async fn stop_and_purge(path: &Path, grace_limit: Duration) -> Outcom
 
     rootless::purge::run(path, grace_limit)?;
     let data = DataDir::open(path)?;
-    end_pods(&env, &data, grace_limit).await?;
+    end_pods(&env, &data, grace_limit, parts).await?;
     Ok(data)
 }
 

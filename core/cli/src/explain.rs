@@ -11,6 +11,7 @@ use crate::{
     components::scheduler_config,
     failure::Context,
     output::{print, remark},
+    own_parts::OwnParts,
 };
 use kube::Client;
 use luthier_env::Env;
@@ -19,13 +20,13 @@ use luthier_sched_kube::{ClusterSnapshot, DrainPlan, PodExplanation, Profiles};
 const UNREADABLE: &str = "cannot read the cluster's state";
 
 /// Runs `luthier explain pod`.
-pub(crate) async fn explain(command: Explain) -> Outcome {
+pub(crate) async fn explain(command: Explain, parts: &OwnParts) -> Outcome {
     let Explain::Pod {
         name,
         namespace,
         query,
     } = command;
-    let (_, profiles) = scheduler_config(query.config.as_deref())?;
+    let (_, profiles) = scheduler_config(query.config.as_deref(), parts)?;
     let env = Env::real();
     let client = query.api.client(&env)?;
 
@@ -73,8 +74,11 @@ async fn placement(
 }
 
 /// Runs `luthier simulate drain`.
-pub(crate) async fn simulate_drain(Simulate::Drain { nodes, query }: Simulate) -> Outcome {
-    let (_, profiles) = scheduler_config(query.config.as_deref())?;
+pub(crate) async fn simulate_drain(
+    Simulate::Drain { nodes, query }: Simulate,
+    parts: &OwnParts,
+) -> Outcome {
+    let (_, profiles) = scheduler_config(query.config.as_deref(), parts)?;
     let env = Env::real();
     let client = query.api.client(&env)?;
     match DrainPlan::read(&env, &client, &profiles, &nodes).await {

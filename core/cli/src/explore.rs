@@ -73,7 +73,7 @@ pub(crate) async fn run(flags: Explore) -> ExitCode {
         outcome = env.blocking(move || command.run()) => outcome.unwrap_or_else(|why| Err(why.into())),
         () = second_signal => Ok(Verdict::Interrupted),
     };
-    let verdict = outcome.inspect_err(crate::print_failure);
+    let verdict = outcome.inspect_err(crate::progress::print_failure);
     ExitCode::from(verdict.unwrap_or(Verdict::NotSearched) as u8)
 }
 

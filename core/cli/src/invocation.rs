@@ -6,9 +6,10 @@ mod resolver;
 mod settings;
 
 use crate::{
-    cli::{self, Cli},
+    cli::{self, Root},
     config::{self, Config},
     discovery, help,
+    own_parts::OwnParts,
 };
 use clap::{ArgMatches, Command, CommandFactory, Error, FromArgMatches, error::ErrorKind};
 use faults::{Accepted, Search};
@@ -19,7 +20,9 @@ use std::ffi::OsString;
 /// A command line whose flags agree with each other.
 #[derive(Debug)]
 pub(crate) struct Invocation {
-    pub(crate) cli: Cli,
+    pub(crate) cli: Root,
+    /// The name of the outermost subcommand.
+    pub(crate) name: String,
     /// The definition of the innermost subcommand.
     pub(crate) command: Command,
     /// Its flags, without those from `config`.
@@ -35,8 +38,8 @@ pub(crate) struct Invocation {
 
 impl Invocation {
     /// Parses the program's name and arguments. `--help` and `--version` are errors too.
-    pub(crate) fn parse(words: Vec<OsString>) -> Result<Self, Error> {
-        let parsed = Self::parse_with_faults(words)?;
+    pub(crate) fn parse(words: Vec<OsString>, parts: &OwnParts) -> Result<Self, Error> {
+        let parsed = Self::parse_with_faults(words, parts)?;
         // `doctor` lists them beside the problems of the machine.
         if parsed.start_faults.is_empty() || matches!(parsed.cli.command, cli::Command::Doctor(_)) {
             return Ok(parsed);
@@ -45,14 +48,17 @@ impl Invocation {
     }
 
     /// As [`parse`](Self::parse), but `start_faults` are no error.
-    pub(crate) fn parse_with_faults(mut words: Vec<OsString>) -> Result<Self, Error> {
+    pub(crate) fn parse_with_faults(
+        mut words: Vec<OsString>,
+        parts: &OwnParts,
+    ) -> Result<Self, Error> {
         // The file may supply a required flag, so the first pass accepts an incomplete line.
-        let mut root = Cli::command().ignore_errors(true);
+        let mut root = Root::command().ignore_errors(true);
         let matches = root.try_get_matches_from_mut(&words);
         let matches = matches.map_err(|e| with_help(e, &words))?;
         let (command, given) = innermost(&root, &matches);
         if config::is_read_by(command) {
-            let parsed = Self::with_config(command.clone(), root, &words);
+            let parsed = Self::with_config(command.clone(), root, &words, parts);
             return parsed.map_err(|e| with_help(e, &words));
         }
         let all = strict_parser().try_get_matches_from(&words);
@@ -61,11 +67,12 @@ impl Invocation {
         let is_flag_of_up = |error: &Error| error.kind() == ErrorKind::UnknownArgument;
         if matches.subcommand().is_none() && all.as_ref().err().is_none_or(is_flag_of_up) {
             words.insert(words.len().min(1), "up".into());
-            return Self::parse_with_faults(words);
+            return Self::parse_with_faults(words, parts);
         }
 
         Ok(Self {
-            cli: Cli::from_arg_matches(&all.map_err(|e| with_help(e, &words))?)?,
+            cli: Root::from_arg_matches(&all.map_err(|e| with_help(e, &words))?)?,
+            name: outermost(&matches),
             command: command.clone(),
             given: given.clone(),
             config: Config::default(),
@@ -76,9 +83,14 @@ impl Invocation {
     }
 
     /// Parses the `words` of a `command` that takes a file. `root` accepts an incomplete line.
-    fn with_config(command: Command, mut root: Command, words: &[OsString]) -> Result<Self, Error> {
+    fn with_config(
+        command: Command,
+        mut root: Command,
+        words: &[OsString],
+        parts: &OwnParts,
+    ) -> Result<Self, Error> {
         let mut line = Line::split(&command, words);
-        let mut search = Search::new(&command);
+        let mut search = Search::new(&command, parts);
         search.remove_unreadable(&mut line);
 
         let matches = root.try_get_matches_from_mut(line.words())?;
@@ -96,6 +108,7 @@ impl Invocation {
         let implied = settings.words();
         Ok(Self {
             cli,
+            name: outermost(&matches),
             command,
             given: given.clone(),
             config,
@@ -104,6 +117,10 @@ impl Invocation {
             start_faults,
         })
     }
+}
+
+fn outermost(given: &ArgMatches) -> String {
+    given.subcommand_name().unwrap_or_default().to_owned()
 }
 
 fn innermost<'a>(
@@ -119,7 +136,7 @@ fn innermost<'a>(
 }
 
 fn strict_parser() -> Command {
-    discovery::with_found_data_dir(Cli::command())
+    discovery::with_found_data_dir(Root::command())
         .subcommand_required(false)
         .arg_required_else_help(false)
 }
@@ -132,7 +149,7 @@ fn with_help(error: Error, words: &[OsString]) -> Error {
         _ => return error,
     };
     let with_texts = if is_long { help::long } else { help::short };
-    let root = with_texts(Cli::command(), "luthier");
+    let root = with_texts(Root::command(), "luthier");
     root.try_get_matches_from(words).err().unwrap_or(error)
 }
 
@@ -142,7 +159,10 @@ mod tests {
     use std::path::Path;
 
     fn parse(line: &str) -> Result<cli::Command, String> {
-        let parsed = Invocation::parse(line.split(' ').map(Into::into).collect());
+        let parsed = Invocation::parse(
+            line.split(' ').map(Into::into).collect(),
+            &OwnParts::default(),
+        );
         parsed.map(|all| all.cli.command).map_err(|e| e.to_string())
     }
 

@@ -5,12 +5,12 @@ mod own_server;
 use crate::{
     Context, Outcome,
     catalog::{self, Cluster},
-    discovery,
+    denial, discovery,
 };
 use clap::Args;
 use kube::{Client, Config, config::Kubeconfig as File};
 use luthier_assembly::{ClusterGuard, DataDir, read_kubeconfig};
-use luthier_env::Env;
+use luthier_env::{Env, Right, Rights};
 use luthier_pki::local_context;
 use nix::{
     errno::Errno,
@@ -103,10 +103,12 @@ impl Kubeconfig {
         let file = path.display();
         let directory = path.parent().unwrap_or(path);
         match errno {
-            Errno::EACCES => format!(
-                "{file} belongs to another user: use sudo, or let the server write a readable \
-                 kubeconfig with --write-kubeconfig and --write-kubeconfig-mode"
-            ),
+            Errno::EACCES => {
+                let readable = "let the server write a readable kubeconfig with \
+                                --write-kubeconfig and --write-kubeconfig-mode";
+                let remedy = denial::remedy(Rights::probe(), Right::AllFiles, readable);
+                format!("{file} belongs to another user: {remedy}")
+            }
             Errno::ENOENT if self.kubeconfig.is_some() => format!("{file} does not exist"),
             Errno::ENOENT if path.ends_with(FILE_NAME) && directory.join("id").exists() => format!(
                 "{} has no kubeconfig, so it belongs to an agent, or to a server that has not \
@@ -177,8 +179,9 @@ impl Kubeconfig {
             && !DataDir::is_locked(&dir)
             && refuses_connections(&config)
         {
-            if let Some(Cluster { name, .. }) = Cluster::of_data_dir(&dir) {
-                let remedy = format!("run `luthier cluster start {name}`");
+            if let Some(cluster) = Cluster::of_data_dir(&dir) {
+                let name = &cluster.name;
+                let remedy = format!("run `{}`", cluster.start_command());
                 return Err(format!("the cluster {name} is stopped: {remedy}").into());
             }
             return Err(

@@ -1,17 +1,26 @@
 //! The end of the pods that outlive their server or agent.
 
-use crate::{Outcome, output::remark};
+use crate::{Outcome, output::remark, own_parts::OwnParts};
 use luthier_assembly::{DataDir, Worker};
 use luthier_env::Env;
 use std::time::Duration;
 
 /// Ends the pods and volumes that no process has ended, unless `grace_limit` is zero, and removes
 /// what remains.
-pub(crate) async fn end_pods(env: &Env, data: &DataDir, grace_limit: Duration) -> Outcome {
+pub(crate) async fn end_pods(
+    env: &Env,
+    data: &DataDir,
+    grace_limit: Duration,
+    parts: &OwnParts,
+) -> Outcome {
     if !grace_limit.is_zero()
         && let Err(error) = Worker::terminate_leftover_pods(env, data, grace_limit).await
     {
         remark(&format!("pods that still run are killed, because {error}"));
     }
-    Ok(Worker::purge(env, data).await?)
+
+    // The program's own pods go first, because they may hold the volumes that the purge unmounts.
+    let own = parts.purge(env, data).await;
+    Worker::purge(env, data).await?;
+    own
 }

@@ -1,4 +1,6 @@
-//! The `luthier` command, which runs a cluster or any of its components.
+//! The commands of the `luthier` binary, for a program that adds parts of its own.
+//!
+//! [`Cli`] is the only item. Use it as `luthier::cluster::Cli`, with the feature `cli` of `luthier`.
 #![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe: see `output`
 
 mod about;
@@ -13,7 +15,9 @@ mod components;
 mod config;
 mod connection;
 mod console;
+mod denial;
 mod discovery;
+mod dispatch;
 mod displacement;
 mod doctor;
 mod down;
@@ -44,6 +48,8 @@ mod named;
 mod node;
 mod open_files;
 mod output;
+mod own_parts;
+mod program;
 mod progress;
 mod registries;
 mod revoke;
@@ -67,195 +73,6 @@ mod unit;
 mod up;
 mod usage_error;
 
-use cli::Command;
+pub use program::Cli;
+
 use failure::{Context, Failure, Outcome};
-use invocation::Invocation;
-use std::{ffi::OsString, process::ExitCode, time::Duration};
-
-/// The time after which an idle thread of the blocking pool ends, and gives up its heap. The
-/// threads take jobs in turn, so with tokio's 10 s a node's periodic checks would keep all that the
-/// largest burst has ever started.
-const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(1);
-
-fn main() -> ExitCode {
-    // First, because the helper processes below report errors too.
-    terms::install();
-    // Each pod's shim is this binary, re-executed. In a shim, this call does not return.
-    luthier_assembly::run_if_asked();
-    luthier_testing::run_node_if_asked();
-    if cni::is_requested() {
-        return cni::run();
-    }
-    if let Some(code) = rootless::purge::run_if_asked() {
-        return code;
-    }
-    let invocation = match envtest::command_line(std::env::args_os().collect()) {
-        Ok((words, notes)) => {
-            let mut invocation = match parse(words) {
-                Ok(invocation) => invocation,
-                Err(why) => return fail(&why),
-            };
-            invocation.notes.extend(notes);
-            invocation
-        }
-        Err(why) => {
-            output::remark(&format!("luthier: {why}"));
-            return ExitCode::FAILURE;
-        }
-    };
-    if matches!(invocation.cli.command, Command::Cni) {
-        return cni::run();
-    }
-    let small_page_heap_kib = match invocation.cli.command {
-        Command::TestServer(_) => allocator::TEST_SMALL_PAGE_HEAP_KIB,
-        _ => allocator::SMALL_PAGE_HEAP_KIB,
-    };
-    // SAFETY: nothing above starts a thread.
-    #[expect(unsafe_code, reason = "the allocator's flag is not synchronized")]
-    unsafe {
-        allocator::switch(small_page_heap_kib);
-    }
-    invocation
-        .cli
-        .logging
-        .install(match invocation.cli.command {
-            // Hundreds of clusters would warn of the faults that the search itself causes.
-            Command::Explore(_) => "off",
-            _ => logging::DEFAULT_LOG_FILTER,
-        });
-    if !open_files::is_passed_on(&invocation.cli.command) {
-        open_files::raise_limit();
-    }
-    // Fails only if a provider is already installed.
-    let _ = rustls::crypto::CryptoProvider::clone(&luthier_pki::provider()).install_default();
-    let workers = match invocation.cli.command {
-        Command::Etcd(_) => luthier_store_etcd::EtcdServer::worker_threads(),
-        Command::Up(_) | Command::Server(_) | Command::KubeApiserver(_) => {
-            std::thread::available_parallelism().map_or(2, |cores| cores.get().max(2))
-        }
-        _ => 2,
-    };
-    if let Some(cluster) = target::describe(&invocation.cli.command) {
-        rootless::note(&format!("using {cluster}"));
-    }
-    if let Command::Image(image::Command::Load { names, from, data }) = &invocation.cli.command {
-        let loaded = image::load::run(names, *from, &data.data_dir);
-        return loaded.map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS);
-    }
-    // Before the runtime, because only a process of one thread can enter a user namespace.
-    let entered = enter_namespaces(&invocation.cli.command);
-    // Only now, because that call may execute this program again.
-    if !matches!(invocation.cli.command, Command::Doctor(_)) {
-        invocation
-            .notes
-            .iter()
-            .for_each(|text| rootless::note(text));
-    }
-    if let Err(why) = entered {
-        return fail(&why);
-    }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(workers)
-        .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
-        .enable_all()
-        .build();
-    let result = match runtime {
-        Ok(runtime) => {
-            let result = runtime.block_on(async {
-                let env = luthier_env::Env::real();
-                let release = allocator::release_free_memory(env.clone());
-                env.spawn("release free memory", release).detach();
-                match invocation.cli.command {
-                    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-                    Command::Explore(args) => Ok(explore::run(*args).await),
-                    _ => run(invocation).await.map(|()| ExitCode::SUCCESS),
-                }
-            });
-            runtime.shutdown_background();
-            result
-        }
-        Err(e) => Err(format!("cannot start the async runtime: {e}").into()),
-    };
-    result.unwrap_or_else(|why| fail(&why))
-}
-
-/// Parses the command line, or exits with the help or with an error of usage.
-fn parse(mut words: Vec<OsString>) -> Outcome<Invocation> {
-    let invocation = Invocation::parse(words.clone()).unwrap_or_else(|e| e.exit());
-    // `doctor` takes the flags of a start, which a named cluster has in its record.
-    if let Command::Doctor(doctor) = &invocation.cli.command
-        && let Some(cluster) = &doctor.cluster
-    {
-        words.push("--data-dir".into());
-        words.push(cluster.data_dir().into());
-        words.extend(cluster.record()?.flags.into_iter().map(OsString::from));
-        return Ok(Invocation::parse(words).unwrap_or_else(|e| e.exit()));
-    }
-    Ok(invocation)
-}
-
-/// Enters the namespaces that `command` needs without root, if any.
-fn enter_namespaces(command: &Command) -> Outcome {
-    match command {
-        Command::Up(up) => rootless::for_server(&up.server),
-        Command::Server(server) => rootless::for_server(server),
-        Command::Agent(agent) => rootless::for_agent(agent),
-        Command::Backup(command) => backup::enter_namespaces(command),
-        Command::Image(image) => rootless::for_images(image.data_dir()),
-        _ => Ok(()),
-    }
-}
-
-fn fail(why: &Failure) -> ExitCode {
-    print_failure(why);
-    ExitCode::FAILURE
-}
-
-fn print_failure(why: &Failure) {
-    if logging::is_structured() {
-        tracing::error!(target: logging::PROGRESS_TARGET, "{why}");
-    } else {
-        output::remark(&format!("luthier: {why}"));
-    }
-}
-
-async fn run(invocation: Invocation) -> Outcome {
-    match invocation.cli.command {
-        Command::Install(ref args) => install::run(args, &invocation),
-        Command::Uninstall(args) => uninstall::run(&args).await,
-        Command::Doctor(ref args) => doctor::run(args, &invocation).await,
-        Command::Status(args) => status::run(&args).await,
-        Command::Kubectl(args) => kubectl::run(&args),
-        Command::Completion { shell } => about::completion(shell),
-        Command::Version => about::version(),
-        Command::Up(args) => up::run(args).await,
-        Command::Cluster(command) => named::run(command).await,
-        Command::Server(args) => up::serve(args).await,
-        Command::Agent(args) => agent::run(args).await,
-        Command::TestServer(args) => test_server::run(args).await,
-        // Where it is supported, `main` runs it, since it has exit codes of its own.
-        Command::Explore(_) => Err("explore needs a build for Linux with glibc".into()),
-        Command::Envtest(args) => envtest::run(&args),
-        Command::KubeApiserver(args) => kube_apiserver::run(*args).await,
-        Command::Controllers(args) => components::controllers(args).await,
-        Command::Scheduler(args) => components::scheduler(args).await,
-        Command::Explain(command) => explain::explain(command).await,
-        Command::Simulate(command) => explain::simulate_drain(command).await,
-        Command::Etcd(args) => etcd::run(args).await,
-        Command::Token(command) => token::run(command).await,
-        Command::Node(command) => revoke::run(command).await,
-        Command::Member(command) => member::run(command).await,
-        Command::Certificate(command) => certificate::run(command).await,
-        Command::SecretsEncrypt(command) => secrets_encrypt::run(command).await,
-        Command::Console(args) => console::run(args).await,
-        Command::Backup(command) => backup::run(command).await,
-        Command::Snapshot(command) => snapshot::run(command).await,
-        Command::Image(command) => image::run(command).await,
-        Command::Cni => unreachable!("`main` runs it, outside the async runtime"),
-        Command::Check(args) => {
-            let named = args.cluster.map(|cluster| cluster.data_dir());
-            member::check(&named.or(args.data_dir).unwrap_or(args.dir)).await
-        }
-        Command::Down(args) => down::run(&args.data.data_dir, args.grace.limit()).await,
-    }
-}

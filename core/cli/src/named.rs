@@ -17,6 +17,7 @@ use crate::{
     down, kubectl,
     machine::shutdown_signal,
     output::{announce, outln, print, remark},
+    own_parts::OwnParts,
     uninstall,
 };
 use contexts::Destination;
@@ -30,36 +31,44 @@ use std::{
     time::Duration,
 };
 
-pub(crate) async fn run(command: Command) -> Outcome {
+pub(crate) async fn run(command: Command, parts: &OwnParts) -> Outcome {
     let env = Env::real();
     match command {
-        Command::Create(args) => create(&env, &args).await,
+        Command::Create(args) => create(&env, &args, parts).await,
         Command::List { quiet } => list(quiet),
-        Command::Start(args) => start(&env, &args).await,
-        Command::Stop { name, grace } => stop(&name, grace.limit()).await,
+        Command::Start(args) => start(&env, &args, parts).await,
+        Command::Stop { name, grace } => stop(&name, grace.limit(), parts).await,
         Command::Delete {
             names,
             max_grace_period,
-        } => delete_all(&env, &names, Duration::from_secs(max_grace_period.into())).await,
+        } => {
+            delete_all(
+                &env,
+                &names,
+                Duration::from_secs(max_grace_period.into()),
+                parts,
+            )
+            .await
+        }
         Command::Kubeconfig { name } => print(&contexts::own(&Cluster::find(&name)?)?.render()?),
     }
 }
 
-async fn create(env: &Env, args: &Create) -> Outcome {
+async fn create(env: &Env, args: &Create, parts: &OwnParts) -> Outcome {
     let cluster = Cluster::named(&args.start.name)?;
     require_new(&cluster)?;
     let destination = Destination::choose(args.start.kubeconfig.as_deref(), &Record::default())?;
     destination.check(&cluster)?;
 
     let interrupted = shutdown_signal(env);
-    let _lock = register(&cluster, args)?;
-    let mut result = process::start(env, &cluster, args.start.wait, &interrupted).await;
+    let _lock = register(&cluster, args, parts)?;
+    let mut result = process::start(env, &cluster, args.start.wait, &interrupted, parts).await;
     if result.is_ok() {
         result = destination.add(env, &cluster).await;
     }
     if let Err(why) = result {
         let name = &cluster.name;
-        if let Err(error) = remove(env, &cluster, Duration::ZERO).await {
+        if let Err(error) = remove(env, &cluster, Duration::ZERO, parts).await {
             remark(&format!(
                 "luthier: {error}; `luthier cluster delete {name}` tries again"
             ));
@@ -75,8 +84,9 @@ fn require_new(cluster: &Cluster) -> Outcome {
     let name = &cluster.name;
     if cluster.exists() {
         return Err(format!(
-            "the cluster {name} already exists: `luthier cluster start {name}` starts it, and \
-             `luthier cluster delete {name}` removes it"
+            "the cluster {name} already exists: `{}` starts it, and \
+             `luthier cluster delete {name}` removes it",
+            cluster.start_command()
         )
         .into());
     }
@@ -89,7 +99,7 @@ fn require_new(cluster: &Cluster) -> Outcome {
 }
 
 /// Writes the record of a new cluster, and returns its lock.
-fn register(cluster: &Cluster, args: &Create) -> Outcome<File> {
+fn register(cluster: &Cluster, args: &Create, parts: &OwnParts) -> Outcome<File> {
     // One at a time, so that no two clusters take the same name or the same ranges.
     let root = catalog::root()?;
     create_folder(&root)?;
@@ -98,7 +108,8 @@ fn register(cluster: &Cluster, args: &Create) -> Outcome<File> {
     require_new(cluster)?;
 
     let record = Record {
-        flags: flags::of_new_cluster(cluster, args)?,
+        flags: flags::of_new_cluster(cluster, args, parts)?,
+        program: parts.program_name(),
         ..Record::default()
     };
     create_folder(&cluster.folder)?;
@@ -107,17 +118,32 @@ fn register(cluster: &Cluster, args: &Create) -> Outcome<File> {
     Ok(lock)
 }
 
-async fn start(env: &Env, args: &Start) -> Outcome {
+async fn start(env: &Env, args: &Start, parts: &OwnParts) -> Outcome {
     let cluster = Cluster::find(&args.name)?;
     let _lock = lock(&cluster)?;
+    require_parts(&cluster, parts)?;
     let destination = Destination::choose(args.kubeconfig.as_deref(), &cluster.record()?)?;
     destination.check(&cluster)?;
 
-    let started = process::start(env, &cluster, args.wait, &shutdown_signal(env)).await;
+    let started = process::start(env, &cluster, args.wait, &shutdown_signal(env), parts).await;
     started.context(format!("cannot start the cluster {}", cluster.name))?;
     destination.add(env, &cluster).await?;
     announce_start(&cluster, &destination, args);
     Ok(())
+}
+
+/// Keeps a cluster from starting without the admission rules and other parts of its program.
+fn require_parts(cluster: &Cluster, parts: &OwnParts) -> Outcome {
+    match (cluster.record()?.program, parts.program_name()) {
+        (Some(program), None) => Err(format!(
+            "the cluster {name} was created by {program}, which has parts of its own: run \
+             `{program} cluster start {name}`, or remove \"program\" from {} to do without them",
+            cluster.record_file().display(),
+            name = cluster.name,
+        )
+        .into()),
+        _ => Ok(()),
+    }
 }
 
 fn announce_start(cluster: &Cluster, destination: &Destination, args: &Start) {
@@ -136,20 +162,28 @@ fn announce_start(cluster: &Cluster, destination: &Destination, args: &Start) {
     }
 }
 
-async fn stop(name: &str, grace_limit: Duration) -> Outcome {
+async fn stop(name: &str, grace_limit: Duration, parts: &OwnParts) -> Outcome {
     let cluster = Cluster::find(name)?;
     let _lock = lock(&cluster)?;
     if has_data(&cluster) {
-        down::stop_and_purge(&cluster.data_dir(), grace_limit).await?;
+        down::stop_and_purge(&cluster.data_dir(), grace_limit, parts).await?;
     }
-    outln!("the cluster {name} is stopped; `luthier cluster start {name}` starts it again")
+    outln!(
+        "the cluster {name} is stopped; `{}` starts it again",
+        cluster.start_command()
+    )
 }
 
 /// Deletes each cluster, also after another has failed.
-async fn delete_all(env: &Env, names: &[String], grace_limit: Duration) -> Outcome {
+async fn delete_all(
+    env: &Env,
+    names: &[String],
+    grace_limit: Duration,
+    parts: &OwnParts,
+) -> Outcome {
     let mut failed = Vec::new();
     for name in names {
-        if let Err(why) = delete(env, name, grace_limit).await {
+        if let Err(why) = delete(env, name, grace_limit, parts).await {
             failed.push(format!("cannot delete the cluster {name}: {why}"));
         }
     }
@@ -160,7 +194,7 @@ async fn delete_all(env: &Env, names: &[String], grace_limit: Duration) -> Outco
     }
 }
 
-async fn delete(env: &Env, name: &str, grace_limit: Duration) -> Outcome {
+async fn delete(env: &Env, name: &str, grace_limit: Duration, parts: &OwnParts) -> Outcome {
     let cluster = Cluster::named(name)?;
     // As in kind, a script may clean up without knowing how far it got.
     if !cluster.record_file().try_exists()? {
@@ -171,16 +205,16 @@ async fn delete(env: &Env, name: &str, grace_limit: Duration) -> Outcome {
     }
 
     let _lock = lock(&cluster)?;
-    remove(env, &cluster, grace_limit).await?;
+    remove(env, &cluster, grace_limit, parts).await?;
     outln!("the cluster {name} is deleted")
 }
 
 /// Removes a locked cluster. Files that the user has put into its folder stay.
-async fn remove(env: &Env, cluster: &Cluster, grace_limit: Duration) -> Outcome {
+async fn remove(env: &Env, cluster: &Cluster, grace_limit: Duration, parts: &OwnParts) -> Outcome {
     let record = cluster.record_unless_damaged()?.unwrap_or_default();
     let mut data = None;
     if has_data(cluster) {
-        data = Some(down::stop_and_purge(&cluster.data_dir(), grace_limit).await?);
+        data = Some(down::stop_and_purge(&cluster.data_dir(), grace_limit, parts).await?);
     }
     let removed = contexts::remove(env, cluster, &record).await;
     removed.map_err(|why| {
@@ -258,5 +292,35 @@ fn lock(cluster: &Cluster) -> Outcome<File> {
         )
         .into()),
         Err(TryLockError::Error(error)) => Err(error).context(cluster.folder.display()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Cli;
+
+    #[test]
+    fn cluster_of_a_program_with_parts_is_not_started_without_any() {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = Cluster {
+            name: "dev".to_owned(),
+            folder: dir.path().to_owned(),
+        };
+        let plain = OwnParts::default();
+        let own = Cli::new().with_worker(|builder| builder).program.parts;
+
+        cluster.save(&Record::default()).unwrap();
+        require_parts(&cluster, &plain).unwrap();
+        require_parts(&cluster, &own).unwrap();
+
+        let record = Record {
+            program: Some("acme".to_owned()),
+            ..Record::default()
+        };
+        cluster.save(&record).unwrap();
+        let refusal = require_parts(&cluster, &plain).unwrap_err().to_string();
+        assert!(refusal.contains("`acme cluster start dev`"), "{refusal}");
+        require_parts(&cluster, &own).unwrap();
     }
 }

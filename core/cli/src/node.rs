@@ -4,6 +4,7 @@ use crate::{
     Context, Failure, Outcome,
     args::{NetworkKind, Node, RuntimeKind, Server},
     failure::Subject,
+    own_parts::OwnParts,
     progress::Progress,
     registries::{PullFlags, docker_config_files},
 };
@@ -101,6 +102,7 @@ pub(crate) async fn start_local(
     data: &DataDir,
     progress: &Progress,
     shutdown: &Cancel,
+    parts: &OwnParts,
 ) -> Outcome<Option<Worker>> {
     let args = &server.node;
     let name = args.node_name.clone();
@@ -114,7 +116,7 @@ pub(crate) async fn start_local(
         .fold(builder, Builder::with_kubelet_address);
     let worker = luthier_env::select! {
         () = shutdown.cancelled() => return Ok(None),
-        worker = builder.start() => worker?,
+        worker = start(builder, env, data, parts) => worker?,
     };
     args.record.save(data.path());
     if let Some(note) = kubelet_note(server, &bound, worker.address()) {
@@ -134,6 +136,17 @@ pub(crate) async fn start_local(
         },
     }
     Ok(Some(worker))
+}
+
+/// Adds the program's own parts, and starts the worker.
+pub(crate) async fn start(
+    builder: Builder,
+    env: &Env,
+    data: &DataDir,
+    parts: &OwnParts,
+) -> Outcome<Worker> {
+    let builder = parts.add_to_worker(builder, env, data).await?;
+    Ok(builder.start().await?)
 }
 
 /// Applies every flag but the node's name.

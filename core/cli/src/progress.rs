@@ -2,6 +2,7 @@
 //! terminal.
 
 use crate::{
+    Failure,
     logging::{PROGRESS_TARGET, is_structured},
     output::remark,
 };
@@ -70,5 +71,14 @@ impl Progress {
             Some(bar) => bar.println(line),
             None => remark(&line),
         }
+    }
+}
+
+/// Prints the error with which a command ends.
+pub(crate) fn print_failure(why: &Failure) {
+    if is_structured() {
+        tracing::error!(target: PROGRESS_TARGET, "{why}");
+    } else {
+        remark(&format!("luthier: {why}"));
     }
 }

@@ -4,6 +4,7 @@ use crate::{
     Context, Outcome, agent,
     args::{Clustering, Component, Server, StoreKind},
     components, node,
+    own_parts::OwnParts,
     registries::PullFlags,
 };
 use luthier_assembly::{
@@ -16,7 +17,12 @@ use std::{
     ops::RangeInclusive,
 };
 
-pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Builder> {
+pub(crate) fn builder(
+    env: &Env,
+    args: &Server,
+    data: &DataDir,
+    parts: &OwnParts,
+) -> Outcome<Builder> {
     if let Some(defaults) = args.node.defaults {
         data.set_defaults(defaults)?;
     }
@@ -31,8 +37,11 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
         luthier_outbound::Proxies::default()
     };
 
-    let (_, profiles) =
-        components::scheduler_config_with(args.scheduler_config.as_deref(), proxies.clone())?;
+    let (_, profiles) = components::scheduler_config_with(
+        args.scheduler_config.as_deref(),
+        proxies.clone(),
+        parts,
+    )?;
     let access = args.access.to_access(&args.enable_admission_plugins);
     let b = ControlPlane::builder(env.clone())
         .data_dir(data)
@@ -44,11 +53,11 @@ pub(crate) fn builder(env: &Env, args: &Server, data: &DataDir) -> Outcome<Build
     } else {
         b.with_deferred_vote()
     };
-    with_token(with_values(b, args)?, &args.clustering, data)
+    with_token(with_values(b, args, parts)?, &args.clustering, data)
 }
 
 /// Applies the flags that need neither the data directory nor another file.
-pub(crate) fn with_values(builder: Builder, args: &Server) -> Outcome<Builder> {
+pub(crate) fn with_values(builder: Builder, args: &Server, parts: &OwnParts) -> Outcome<Builder> {
     let local_storage = !args.disable.contains(&Component::LocalStorage);
     let not_ready = args.default_not_ready_toleration_seconds;
     let unreachable = args.default_unreachable_toleration_seconds;
@@ -101,6 +110,9 @@ pub(crate) fn with_values(builder: Builder, args: &Server) -> Outcome<Builder> {
         if args.clustering.learner {
             b = b.with_learner();
         }
+    }
+    if parts.store.is_some() {
+        return Ok(b);
     }
     datastore(b, args)
 }

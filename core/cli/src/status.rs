@@ -79,7 +79,7 @@ pub(crate) async fn run(args: &Args) -> Outcome {
         let remedy = match dir {
             Some(dir) if !luthier_assembly::DataDir::is_locked(dir) => {
                 match crate::catalog::Cluster::of_data_dir(dir) {
-                    Some(named) => format!("Run `luthier cluster start {}`", named.name),
+                    Some(named) => format!("Run `{}`", named.start_command()),
                     None => format!("No server is running in {}: start it", dir.display()),
                 }
             }

@@ -180,7 +180,7 @@ const TEXTS: &[(Term, &str)] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Failure, cli::Cli};
+    use crate::{Failure, cli::Root};
     use clap::{Arg, Command, CommandFactory};
 
     fn arguments(command: &Command) -> Vec<&Arg> {
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn every_flag_in_a_text_exists() {
-        let root = Cli::command();
+        let root = Root::command();
         let known = Vec::from_iter(arguments(&root).into_iter().filter_map(Arg::get_long));
         for (_, text) in TEXTS {
             let words = text.split([' ', '`', ',', ':', '=']);
@@ -222,7 +222,7 @@ mod tests {
         for line in quoted.filter(|line| line.starts_with("luthier ")) {
             let line = line.replace("{0}", "1f").replace("{1}", "192.0.2.7:2380");
             // A text may leave the name of a file to the user.
-            if let Err(error) = Cli::command().try_get_matches_from(line.split(' ')) {
+            if let Err(error) = Root::command().try_get_matches_from(line.split(' ')) {
                 let incomplete = clap::error::ErrorKind::MissingRequiredArgument;
                 assert_eq!(error.kind(), incomplete, "{line}: {error}");
             }

@@ -6,9 +6,11 @@ use crate::{
         access,
         test_server::{ImageScript, Step, TestServer},
     },
+    components::scheduler_config,
     failure::Context,
     kubeconfig,
     machine::shutdown_signal,
+    own_parts::{self, OwnParts},
 };
 use luthier_assembly::server::kubeconfig_file::{self, Document, Lock};
 use luthier_env::Env;
@@ -20,12 +22,12 @@ use std::{
     path::Path,
 };
 
-pub(crate) async fn run(args: TestServer) -> Outcome {
+pub(crate) async fn run(args: TestServer, parts: &OwnParts) -> Outcome {
     let env = Env::real();
     let stop = shutdown_signal(&env);
     let served = luthier_env::select! {
         () = stop.cancelled() => return Ok(()),
-        served = start(&args) => served?,
+        served = start(&args, parts) => served?,
     };
     let text = served.kubeconfig().to_owned() + &kubeconfig_file::disposable_mark(served.url());
     let mut shared = None;
@@ -65,9 +67,16 @@ async fn remove_context(env: &Env, path: &Path, own: &str, before: &Document) ->
     kubeconfig_file::save(path, &file)
 }
 
-async fn start(args: &TestServer) -> Outcome<Served> {
+async fn start(args: &TestServer, parts: &OwnParts) -> Outcome<Served> {
     let access = access::with_plugins(&args.enable_admission_plugins);
-    let builder = TestCluster::builder().with_api(move |api| api.with_access(access.clone()));
+    let mut builder = TestCluster::builder().with_api(move |api| api.with_access(access.clone()));
+    if !args.api_only {
+        let (_, profiles) = scheduler_config(None, parts)?;
+        builder = builder.with_control_plane(move |plane| plane.with_scheduler(profiles.clone()));
+    }
+    let hooks = parts.control_plane.clone();
+    builder = builder.with_control_plane(move |plane| own_parts::apply(&hooks, plane));
+
     let builder = if args.api_only {
         builder.api_only()
     } else if args.containers {

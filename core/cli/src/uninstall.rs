@@ -5,6 +5,7 @@ use crate::{
     args::install::Uninstall,
     down, kubeconfig,
     output::announce,
+    own_parts::OwnParts,
     unit::{self, Manager, Unit},
 };
 use luthier_assembly::DataDir;
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 const MAX_LISTED_FILES: usize = 20;
 
-pub(crate) async fn run(args: &Uninstall) -> Outcome {
+pub(crate) async fn run(args: &Uninstall, parts: &OwnParts) -> Outcome {
     let manager = Manager::of_flag(args.user);
     let unit_dir = args
         .unit_dir
@@ -31,7 +32,7 @@ pub(crate) async fn run(args: &Uninstall) -> Outcome {
     let has_data =
         path.join("id").try_exists().context(path.display())? && DataDir::has_own(&path, "id");
     if has_data || unit.is_none() {
-        let data = down::stop_and_purge(&path, args.grace.limit()).await?;
+        let data = down::stop_and_purge(&path, args.grace.limit(), parts).await?;
         announce("removed the pods and their network");
         if args.remove_data {
             remove_data(data)?;

@@ -7,6 +7,7 @@ use crate::{
     machine::shutdown_signal,
     named, node,
     output::announce,
+    own_parts::OwnParts,
     progress::Progress,
     rootless, server,
 };
@@ -38,11 +39,11 @@ const HOST_EXAMPLE: &str = "  kubectl create deployment hello --image=host:/bin/
 ";
 
 /// Runs `luthier up`, which removes its pods on exit unless `--keep` is set.
-pub(crate) async fn run(args: Up) -> Outcome {
+pub(crate) async fn run(args: Up, parts: &OwnParts) -> Outcome {
     let env = Env::real();
     let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.server.data.data_dir)?;
-    let (cluster, worker) = start(&env, &args.server, &data, &shutdown)
+    let (cluster, worker) = start(&env, &args.server, &data, &shutdown, parts)
         .await
         .inspect_err(|_| rootless::abandon(&data))?;
     match console::admin_link(&cluster).await {
@@ -74,7 +75,7 @@ pub(crate) async fn run(args: Up) -> Outcome {
     }
     let purged = match worker {
         Some(worker) => worker.shutdown().await.map_err(Into::into),
-        None => leftover_pods::end_pods(&env, &data, EXIT_GRACE_LIMIT).await,
+        None => leftover_pods::end_pods(&env, &data, EXIT_GRACE_LIMIT, parts).await,
     };
     stop(cluster, None, &data).await;
     purged?;
@@ -83,11 +84,11 @@ pub(crate) async fn run(args: Up) -> Outcome {
 }
 
 /// Runs `luthier server` until a shutdown signal arrives. Pods keep running afterwards.
-pub(crate) async fn serve(args: Server) -> Outcome {
+pub(crate) async fn serve(args: Server, parts: &OwnParts) -> Outcome {
     let env = Env::real();
     let shutdown = shutdown_signal(&env);
     let data = DataDir::open(&args.data.data_dir)?;
-    let (cluster, worker) = start(&env, &args, &data, &shutdown)
+    let (cluster, worker) = start(&env, &args, &data, &shutdown, parts)
         .await
         .inspect_err(|_| rootless::abandon(&data))?;
     let ended = wait_for_shutdown(&cluster, &shutdown).await;
@@ -119,6 +120,7 @@ async fn start(
     args: &Server,
     data: &DataDir,
     shutdown: &Cancel,
+    parts: &OwnParts,
 ) -> Outcome<(ControlPlane, Option<Worker>)> {
     if !args.disable_agent {
         data.reserve_for_worker()?;
@@ -128,11 +130,15 @@ async fn start(
     let starting = entry.as_ref().and_then(named::starting::mark);
     let progress = Progress::new(env);
     progress.begin("starting the API server");
-    let builder = server::builder(env, args, data)?;
+    let builder = server::builder(env, args, data, parts)?;
+    let started = async {
+        let builder = parts.add_to_server(builder, env, data).await?;
+        Outcome::Ok(builder.start().await?)
+    };
     let cluster = luthier_env::select! {
         // Startup may block until the other servers form a quorum.
         () = shutdown.cancelled() => return Err("interrupted before the API server started".into()),
-        cluster = builder.start() => cluster?,
+        cluster = started => cluster?,
     };
     let address = cluster.address().ok_or("the API server has no address")?;
     progress.done(&server::listening_message(args, address));
@@ -158,7 +164,7 @@ async fn start(
     for note in rootless::notes() {
         progress.note(&note);
     }
-    match node::start_local(env, &cluster, args, data, &progress, shutdown).await {
+    match node::start_local(env, &cluster, args, data, &progress, shutdown, parts).await {
         Ok(None) => {
             // The node will not start, so the mark stays until this process exits.
             std::mem::forget(starting);

@@ -21,9 +21,9 @@ const RELEASE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The part of the heap that uses small pages, in KiB. Huge pages save a large cluster many misses
 /// of the TLB, but would add a third to the memory of a small one.
-pub(crate) const SMALL_PAGE_HEAP_KIB: c_long = 512 << 10;
+const SMALL_PAGE_HEAP_KIB: c_long = 512 << 10;
 /// The same for a test server, which shares its machine with the tests. It holds a thousand nodes.
-pub(crate) const TEST_SMALL_PAGE_HEAP_KIB: c_long = 1536 << 10;
+const TEST_SMALL_PAGE_HEAP_KIB: c_long = 1536 << 10;
 
 #[global_allocator]
 static ALLOCATOR: Switching = Switching {
@@ -89,12 +89,17 @@ unsafe impl GlobalAlloc for Switching {
     }
 }
 
-/// Takes new blocks from mimalloc, whose first `small_page_heap_kib` use small pages.
+/// Takes new blocks from mimalloc, with the settings for `command`.
 ///
 /// # Safety
 ///
 /// The process must have only one thread.
-pub(crate) unsafe fn switch(small_page_heap_kib: c_long) {
+pub(crate) unsafe fn switch(command: &str) {
+    let small_page_heap_kib = match command {
+        "test-server" => TEST_SMALL_PAGE_HEAP_KIB,
+        _ => SMALL_PAGE_HEAP_KIB,
+    };
+
     // mimalloc asks for huge pages when it reserves an arena, and the first block reserves the first
     // one. A kernel that is set to `always` hands them out unasked. The crate's feature `no_thp`
     // would stop that with `prctl`, but containers would inherit it.

@@ -10,7 +10,7 @@ mod validation;
 
 use crate::{
     DEFAULT_SCHEDULER, Profiles,
-    config_file::{File, ProfileFile},
+    config_file::{File, PluginRef, ProfileFile},
     extender::Extenders,
     profiles::Profile,
 };
@@ -219,6 +219,27 @@ impl Configuration {
     ) -> Self {
         self.factories.insert(name.into(), Arc::new(make));
         self
+    }
+
+    /// Registers a plugin as [`with_plugin`](Self::with_plugin) does, and makes it a default one.
+    ///
+    /// It then runs in every profile, last and with the weight 1. As with Kubernetes' own default
+    /// plugins, a profile can give it another weight, or disable it by its name or by `*`.
+    pub fn with_default_plugin(
+        mut self,
+        name: &str,
+        make: impl Fn(&Value) -> Result<Plugin, String> + Send + Sync + 'static,
+    ) -> Self {
+        for profile in &mut self.file.profiles {
+            let set = &mut profile.plugins.multi_point;
+            if !set.disables(name) && set.enabled.iter().all(|plugin| plugin.name != name) {
+                set.enabled.push(PluginRef {
+                    name: name.to_owned(),
+                    weight: None,
+                });
+            }
+        }
+        self.with_plugin(name, make)
     }
 
     /// Builds the `schedulerName` and the framework of each profile, without extenders.

@@ -17,6 +17,10 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier-bench", "busybox ip nft"),
     ("luthier-example-fleet", "busybox docker-registry ip nft"),
     ("luthier-example-node-network", "ip nft"),
+    (
+        "luthier-example-own-cluster",
+        "docker-registry ip kubectl nft",
+    ),
     ("luthier-example-platform", "busybox etcd-3.5 ip nft pip3"),
     ("luthier-example-sites", "nft nginx"),
     ("luthier-fstree", ""),
@@ -82,7 +86,9 @@ impl Selection {
     pub(super) fn since(root: &Path, base: Option<&str>) -> Result<Self, String> {
         let changed = changes::changed(root, base)?;
         let mut system = changes::with_test_target(root, SYSTEM_TARGET)?;
-        system.retain(|package| changed.contains(package));
+        // The system tests of the commands are with their binary.
+        let has_commands = changed.iter().any(|package| package == "luthier-commands");
+        system.retain(|name| changed.contains(name) || has_commands && name == "luthier-cli");
 
         let affected = changes::affected(root, changed)?;
         Ok(Self {

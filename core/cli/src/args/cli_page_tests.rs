@@ -1,12 +1,12 @@
 //! Generates `docs/reference/cli.md` from the clap definitions and checks that the page is up to date.
 
 use super::scope::{Keeper, Scope, TABLE, Trace};
-use crate::{cli::Cli, logging::DEFAULT_LOG_FILTER};
+use crate::{cli::Root, logging::DEFAULT_LOG_FILTER};
 use clap::{Arg, Command, CommandFactory, builder::StyledStr};
 use std::{collections::BTreeMap, env, fs, path::Path};
 
 const UPDATE_COMMAND: &str =
-    "LUTHIER_UPDATE_DOCS=1 cargo test -p luthier-cli --bin luthier cli_page_matches_the_flags";
+    "LUTHIER_UPDATE_DOCS=1 cargo test -p luthier-commands --lib cli_page_matches_the_flags";
 const TABLE_HEAD: &str = "\n| Argument | Default | Variable | Description |\n|---|---|---|---|\n";
 
 #[test]
@@ -25,7 +25,7 @@ fn cli_page_matches_the_flags() {
 /// Renders the page from the definitions. Clap's own help output is not used, because it includes
 /// the current values of environment variables.
 fn render_page() -> String {
-    let mut root = Cli::command();
+    let mut root = Root::command();
     root.build();
     let commands = leaf_commands(&root, "luthier");
     let mut page = format!(

@@ -11,7 +11,7 @@ pub(crate) struct RuntimeArgs {
     pub(crate) container_runtime_endpoint: Option<String>,
     /// Run pods in Docker Engine
     #[arg(long, conflicts_with = "runtime")]
-    docker: bool,
+    pub(crate) docker: bool,
     /// Socket for --docker [default: DOCKER_HOST, otherwise unix:///var/run/docker.sock]
     #[arg(long, value_name = "SOCKET", requires = "docker")]
     docker_endpoint: Option<String>,

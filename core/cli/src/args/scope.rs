@@ -151,12 +151,12 @@ pub(crate) fn forgettable(text: &str) -> Result<String, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cli::Cli, k3s};
+    use crate::{cli::Root, k3s};
     use clap::{Arg, CommandFactory};
     use std::collections::BTreeMap;
 
     fn flags_of_starts() -> BTreeMap<String, Arg> {
-        let mut root = Cli::command();
+        let mut root = Root::command();
         root.build();
         let commands = ["up", "server", "agent"].map(|name| root.find_subcommand(name).unwrap());
         let flags = commands.iter().flat_map(|command| command.get_arguments());

@@ -135,7 +135,8 @@ mod tests {
             ("--runtime-handler=a=podman", "expected"),
         ] {
             let words = ["luthier", "up"].into_iter().chain(flags.split(' '));
-            let error = Invocation::parse(words.map(Into::into).collect()).unwrap_err();
+            let error = Invocation::parse(words.map(Into::into).collect(), &Default::default())
+                .unwrap_err();
             assert!(error.to_string().contains(expected), "{flags}: {error}");
         }
     }

@@ -7,7 +7,9 @@ use crate::{
     components,
     discovery::LOCAL_DATA_DIR,
     failure::Subject,
-    node, server,
+    node,
+    own_parts::OwnParts,
+    server,
 };
 use luthier_apiserver::node_may_label;
 use luthier_assembly::{ControlPlane, ErrorKind, Worker};
@@ -18,16 +20,17 @@ use tracing::{Dispatch, dispatcher};
 
 impl Command {
     /// Returns the first fault of each part that would start.
-    pub(crate) fn rehearse(&self, reads_files: bool) -> Vec<Failure> {
+    pub(crate) fn rehearse(&self, reads_files: bool, parts: &OwnParts) -> Vec<Failure> {
         // The start itself logs the warnings.
-        let checks = dispatcher::with_default(&Dispatch::none(), || self.checks(reads_files));
+        let checks =
+            dispatcher::with_default(&Dispatch::none(), || self.checks(reads_files, parts));
         checks.into_iter().filter_map(Result::err).collect()
     }
 
-    fn checks(&self, reads_files: bool) -> Vec<Outcome> {
+    fn checks(&self, reads_files: bool, parts: &OwnParts) -> Vec<Outcome> {
         match self {
-            Self::Up(up) => starting_server(&up.server, reads_files),
-            Self::Server(args) => starting_server(args, reads_files),
+            Self::Up(up) => starting_server(&up.server, reads_files, parts),
+            Self::Server(args) => starting_server(args, reads_files, parts),
             Self::Agent(args) => starting_agent(args, reads_files),
             Self::Doctor(doctor) => {
                 let args = &doctor.up.server;
@@ -37,14 +40,14 @@ impl Command {
                     checks.extend(of_registration(&args.node, &args.data.data_dir));
                     checks
                 } else {
-                    of_server(args, is_new(args), reads_files)
+                    of_server(args, is_new(args), reads_files, parts)
                 }
             }
             // A service may be installed before its files, and has another default directory.
             Self::Install(install) => match &install.role {
                 Role::Server(args) => {
                     let has_own_dir = args.data.data_dir != Path::new(LOCAL_DATA_DIR);
-                    of_server(args, has_own_dir && is_new(args), false)
+                    of_server(args, has_own_dir && is_new(args), false, parts)
                 }
                 Role::Agent(args) => of_node(&args.node, args.server.as_deref(), false),
             },
@@ -53,8 +56,8 @@ impl Command {
     }
 }
 
-fn starting_server(args: &Server, reads_files: bool) -> Vec<Outcome> {
-    let mut checks = of_server(args, is_new(args), reads_files);
+fn starting_server(args: &Server, reads_files: bool, parts: &OwnParts) -> Vec<Outcome> {
+    let mut checks = of_server(args, is_new(args), reads_files, parts);
     if args.clustering.server.is_some() && is_new(args) {
         checks.push(check_token(&args.clustering.token));
     }
@@ -70,10 +73,10 @@ fn starting_agent(args: &Agent, reads_files: bool) -> Vec<Outcome> {
     checks
 }
 
-fn of_server(args: &Server, is_new: bool, reads_files: bool) -> Vec<Outcome> {
+fn of_server(args: &Server, is_new: bool, reads_files: bool, parts: &OwnParts) -> Vec<Outcome> {
     let env = Env::real();
     let builder = ControlPlane::builder(env.clone()).data_dir(args.data.data_dir.clone());
-    let builder = server::with_values(builder, args);
+    let builder = server::with_values(builder, args, parts);
     let mut checks = vec![builder.and_then(|b| b.check(is_new, reads_files).map_err(of_builder))];
     checks.push(check_advertised(args));
 
@@ -83,7 +86,7 @@ fn of_server(args: &Server, is_new: bool, reads_files: bool) -> Vec<Outcome> {
             let input = Subject::Input(error.subject().to_owned());
             Failure::from(error).about(input)
         }));
-        let scheduler = components::scheduler_config(args.scheduler_config.as_deref());
+        let scheduler = components::scheduler_config(args.scheduler_config.as_deref(), parts);
         checks.push(scheduler.map(drop).of_flag("scheduler-config"));
     }
     if !args.disable_agent {

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::rootless;
 use luthier_assembly::worker::{BuiltInRuntime, RuntimeKind};
+use luthier_env::Right;
 use luthier_runtime::{cgroup::Cgroup, shim::may_isolate};
 use luthier_runtime_oci::{MIN_KERNEL, check_kernel};
 use nix::sys::{
@@ -33,9 +34,15 @@ pub(super) fn root(start: &Start<'_>) -> Findings {
     }
 
     let denied = may_isolate().err().map(|error| {
+        let remedy = match start.rights.require(Right::Namespaces) {
+            Err(missing) => format!("give the process {missing}"),
+            Ok(()) => "allow them in the seccomp or security profile of the process. In a \
+                       container, run it with --privileged"
+                .to_owned(),
+        };
         Problem::new(
             format!("root may not create namespaces here ({error}), so no container can start"),
-            "give the process CAP_SYS_ADMIN. In a container, run it with --privileged",
+            remedy,
         )
     });
     Ok(Vec::from_iter(denied))

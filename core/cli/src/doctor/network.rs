@@ -4,8 +4,9 @@ use super::{
     Findings, Problem, Skipped,
     start::{Start, skip_if},
 };
-use crate::server::bind_address;
+use crate::{denial, server::bind_address};
 use luthier_assembly::{DataDir, Defaults};
+use luthier_env::{Right, Rights};
 use luthier_net::ErrorKind;
 use luthier_net_linux::{FirewallState, Obstacle, check_nftables, find_firewalls};
 use nix::unistd::{AccessFlags, access};
@@ -16,12 +17,17 @@ use std::{
 use tokio::net::TcpSocket;
 
 const FORWARDING_SYSCTL: &str = "/proc/sys/net/ipv4/ip_forward";
+const NETWORK_DENIED: &str = "root may not change the network here, so pods get none of their own";
 
 pub(super) async fn nft(start: &Start<'_>) -> Findings {
     start.needs_pod_network()?;
     let is_rootless = start.namespaces.as_ref().is_some_and(Result::is_ok);
     if !is_rootless {
         start.needs_root()?;
+        if let Err(missing) = start.rights.require(Right::Network) {
+            let remedy = format!("give the process {missing}");
+            return Ok(vec![Problem::new(NETWORK_DENIED, remedy)]);
+        }
     }
     let Err(error) = check_nftables(&start.env).await else {
         return Ok(Vec::new());
@@ -38,8 +44,9 @@ pub(super) async fn nft(start: &Start<'_>) -> Findings {
             "install the package nftables",
         ),
         ErrorKind::Denied(_) => Problem::new(
-            "root may not change the network here, so pods get none of their own",
-            "give the process CAP_NET_ADMIN. In a container, run it with --privileged",
+            NETWORK_DENIED,
+            "allow nftables in the seccomp or security profile of the process. In a container, \
+             run it with --privileged",
         ),
         other => {
             let effect = "the rules for Services cannot be loaded";
@@ -172,8 +179,12 @@ fn port_problem(address: SocketAddr, port_flag: &str, ip_flag: &str, error: &io:
             ),
         ),
         io::ErrorKind::PermissionDenied => Problem::new(
-            format!("port {port} requires root"),
-            format!("use sudo, or choose a port above 1023 with {port_flag}"),
+            format!("this process may not listen on port {port}"),
+            denial::remedy(
+                Rights::probe(),
+                Right::LowPorts,
+                &format!("choose a port above 1023 with {port_flag}"),
+            ),
         ),
         io::ErrorKind::AddrNotAvailable => Problem::new(
             format!("{ip} is not an address of this machine"),

@@ -91,8 +91,8 @@ fn with_remedy<'a>(kind: &Cause, message: &'a str) -> Option<(&'a str, &'a str)>
         Cause::RuntimeLimited(NoCgroupDelegation) => After(". "),
         Cause::RuntimeLimited(NoSubordinateIds | OldKernel) => After(": "),
         Cause::RuntimeLimited(_) => Text(
-            "run the node as root on a machine that has this feature, or keep the pods that need \
-             it on other nodes (docs/features/containers.md)",
+            "give the node the rights or the kernel feature that it lacks, or keep the pods that \
+             need them on other nodes (docs/operate/rootless.md, docs/features/containers.md)",
         ),
         Cause::NotReady => Text(
             "check that the node's runtime responds. With --network cni, install a plugin and \

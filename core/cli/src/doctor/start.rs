@@ -4,17 +4,19 @@ use super::Skipped;
 use crate::{
     agent,
     args::{NetworkKind, Node, RuntimeKind, Server, doctor::Doctor},
+    own_parts::OwnParts,
     rootless,
 };
 use luthier_assembly::{DataDir, admin::recorded_settings, worker::BuiltInRuntime};
-use luthier_env::Env;
+use luthier_env::{Env, Rights};
 use luthier_rootless::{IdMap, Namespaces, is_machine_root};
 use std::{collections::BTreeMap, fs, io, path::Path};
 
-#[derive(Debug)]
 pub(super) struct Start<'a> {
     pub(super) env: Env,
+    pub(super) rights: Rights,
     pub(super) args: &'a Doctor,
+    pub(super) parts: &'a OwnParts,
     pub(super) server: &'a Server,
     pub(super) node: &'a Node,
     pub(super) data_dir: &'a Path,
@@ -28,7 +30,7 @@ pub(super) struct Start<'a> {
 }
 
 impl<'a> Start<'a> {
-    pub(super) async fn new(args: &'a Doctor) -> Self {
+    pub(super) async fn new(args: &'a Doctor, parts: &'a OwnParts) -> Self {
         let env = Env::real();
         let server = &args.up.server;
         let data_dir = server.data.data_dir.as_path();
@@ -46,7 +48,9 @@ impl<'a> Start<'a> {
         };
         Self {
             env,
+            rights: Rights::probe(),
             args,
+            parts,
             server,
             node: &server.node,
             data_dir,

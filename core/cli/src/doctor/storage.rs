@@ -7,9 +7,11 @@ use super::{
 use crate::{
     Failure, agent,
     components::scheduler_config,
+    denial,
     output::{size, timestamp},
 };
 use luthier_assembly::{DataDir, admin};
+use luthier_env::Right;
 use luthier_runtime_oci::Registries;
 use nix::{
     errno::Errno,
@@ -42,7 +44,11 @@ pub(super) fn data_dir(start: &Start<'_>) -> Findings {
         ),
         Err(errno) => Problem::new(
             format!("this user cannot write to {path}: {}", errno.desc()),
-            "use sudo, or choose a directory that you own with --data-dir",
+            denial::remedy(
+                start.rights,
+                Right::AllFiles,
+                "choose a directory that you own with --data-dir",
+            ),
         ),
         Ok(()) => {
             let file = start.data_dir.join("id");
@@ -188,7 +194,7 @@ pub(super) fn files(start: &Start<'_>) -> Findings {
         problems.extend(error.map(|cause| Problem::new(cause, remedy)));
     };
 
-    let scheduler = scheduler_config(start.server.scheduler_config.as_deref());
+    let scheduler = scheduler_config(start.server.scheduler_config.as_deref(), start.parts);
     check("--scheduler-config", scheduler.err());
 
     // A server that has a store needs its token no longer.

@@ -65,6 +65,7 @@ const SYMPTOMS: &[(Pattern, &[Pattern])] = &[
     (Lacks(LimitationCause::OldKernel), &[Check("kernel")]),
     (Condition("PodEgressUnavailable"), &[Check("gateway")]),
     (Condition("DataplaneUnavailable"), &[Check("nft"), Check("forwarding")]),
+    (Condition("StandardPathsUnavailable"), &[Check("root")]),
     (Condition("FirewallBlocksPods"), &[Check("firewall")]),
     (Condition("DiskPressure"), &[Check("disk")]),
     (Is(Cause::NotReady), NO_NODE),

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     args::explore::Explore,
-    cli::{Cli, Command},
+    cli::{Command, Root},
 };
 use clap::Parser;
 use std::{fs, path::Path, time::Duration};
@@ -17,7 +17,7 @@ fn flags(scenario: &str, rest: &str) -> Explore {
     let words = ["luthier", "explore", scenario]
         .into_iter()
         .chain(rest.split(' '));
-    match Cli::try_parse_from(words).unwrap().command {
+    match Root::try_parse_from(words).unwrap().command {
         Command::Explore(flags) => *flags,
         other => panic!("{other:?}"),
     }

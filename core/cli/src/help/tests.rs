@@ -1,7 +1,7 @@
 //! Tests of the help of every command, through the parser of the command line.
 
 use super::{FLAG_GROUPS, MAX_COLUMNS, flags, subcommands};
-use crate::{cli::Cli, invocation::Invocation};
+use crate::{cli::Root, invocation::Invocation};
 use clap::{Command, CommandFactory, error::ErrorKind};
 
 const MAX_SHORT_HELP_LINES: usize = 100;
@@ -16,7 +16,10 @@ fn all_commands(command: &Command, path: &str) -> Vec<(String, Command)> {
 }
 
 fn parse(line: &str) -> Result<Invocation, clap::Error> {
-    Invocation::parse(line.split_whitespace().map(Into::into).collect())
+    Invocation::parse(
+        line.split_whitespace().map(Into::into).collect(),
+        &Default::default(),
+    )
 }
 
 fn help(line: &str) -> String {
@@ -48,7 +51,7 @@ fn with_empty_config(line: &str) -> String {
 
 #[test]
 fn short_help_of_every_command_fits_two_screens() {
-    for (path, _) in all_commands(&Cli::command(), "luthier") {
+    for (path, _) in all_commands(&Root::command(), "luthier") {
         let text = help(&format!("{path} -h"));
 
         assert!(text.contains(&format!("Usage: {path}")), "{text}");
@@ -61,7 +64,7 @@ fn short_help_of_every_command_fits_two_screens() {
 
 #[test]
 fn every_command_has_examples_of_itself_that_parse() {
-    for (path, _) in all_commands(&Cli::command(), "luthier") {
+    for (path, _) in all_commands(&Root::command(), "luthier") {
         let short = help(&format!("{path} -h"));
         let examples = examples_in(&short);
 
@@ -81,7 +84,7 @@ fn every_command_has_examples_of_itself_that_parse() {
 
 #[test]
 fn long_help_has_every_flag_and_subcommand() {
-    for (path, command) in all_commands(&Cli::command(), "luthier") {
+    for (path, command) in all_commands(&Root::command(), "luthier") {
         let text = help(&format!("{path} --help"));
 
         for flag in flags(&command).filter_map(clap::Arg::get_long) {
@@ -110,7 +113,7 @@ fn short_help_of_a_large_command_groups_its_usual_flags_and_leaves_out_the_rest(
 
 #[test]
 fn usual_flags_exist() {
-    let commands = all_commands(&Cli::command(), "luthier");
+    let commands = all_commands(&Root::command(), "luthier");
     let all = commands.iter().flat_map(|(_, command)| flags(command));
     let all = Vec::from_iter(all.filter_map(clap::Arg::get_long));
 

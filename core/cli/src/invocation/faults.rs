@@ -7,9 +7,10 @@
 use super::{line::Line, resolver, settings::Settings, strict_parser};
 use crate::{
     Failure,
-    cli::Cli,
+    cli::Root,
     config::{Origin, Remark, Setting, find, has_value_name},
     failure::Subject,
+    own_parts::OwnParts,
     usage_error::cause,
 };
 use clap::{
@@ -49,6 +50,7 @@ const PARTNERS: [(&str, &str); 8] = [
 pub(super) struct Search<'a> {
     /// The definition of the innermost subcommand.
     command: &'a Command,
+    parts: &'a OwnParts,
     parser: Command,
     /// Whether the checks of the builders run too. Without a file, a start reports their faults.
     rehearses: bool,
@@ -61,7 +63,7 @@ pub(super) struct Search<'a> {
 
 /// A command whose flags agree with each other.
 pub(super) struct Accepted {
-    pub(super) cli: Cli,
+    pub(super) cli: Root,
     pub(super) notes: Vec<String>,
     /// The faults that only the builders find.
     pub(super) start_faults: Vec<String>,
@@ -73,9 +75,10 @@ enum Rejection {
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(command: &'a Command) -> Self {
+    pub(super) fn new(command: &'a Command, parts: &'a OwnParts) -> Self {
         Self {
             command,
+            parts,
             parser: strict_parser(),
             rehearses: false,
             faults: BTreeSet::new(),
@@ -157,17 +160,18 @@ impl<'a> Search<'a> {
         error.filter(|error| error.kind() != ErrorKind::MissingRequiredArgument)
     }
 
-    fn attempt(&mut self, line: &Line, notes: &mut Vec<String>) -> Result<Cli, Rejection> {
+    fn attempt(&mut self, line: &Line, notes: &mut Vec<String>) -> Result<Root, Rejection> {
         let words = line.words();
         let matches = self.parser.try_get_matches_from_mut(&words);
         let matches = matches.map_err(Rejection::Usage)?;
-        let mut cli = Cli::from_arg_matches(&matches).map_err(Rejection::Usage)?;
+        let mut cli = Root::from_arg_matches(&matches).map_err(Rejection::Usage)?;
 
         let completed = resolver::complete(&mut cli, self.command, words, matches, notes);
         let mut faults = Vec::from_iter(completed.err());
         faults.extend(cli.command.conflicts());
+        faults.extend(cli.command.conflicts_with(self.parts));
         if self.rehearses {
-            faults.extend(cli.command.rehearse(self.can_read_files(line)));
+            faults.extend(cli.command.rehearse(self.can_read_files(line), self.parts));
         }
         if faults.is_empty() {
             return Ok(cli);

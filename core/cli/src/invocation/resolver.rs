@@ -14,7 +14,7 @@ use crate::{
         record::{self, Flags, Record},
         scope::{ALL, Keeper, Scope, Trace},
     },
-    cli::{Cli, Command},
+    cli::{Command, Root},
     config::{find, has_value_name, is_given},
     discovery,
     usage_error::cause,
@@ -34,7 +34,7 @@ const TAINT: &str = "node-taint";
 /// Adds the recorded flags and defaults to `cli`, which was parsed from `words` into `matches`.
 /// `definition` is that of its subcommand. What a user should know is added to `notes`.
 pub(super) fn complete(
-    cli: &mut Cli,
+    cli: &mut Root,
     definition: &clap::Command,
     mut words: Vec<OsString>,
     mut matches: ArgMatches,
@@ -71,9 +71,9 @@ pub(super) fn complete(
             record::all_shown(&kept).join(" ")
         ));
         words.extend(record::words(&kept).into_iter().map(OsString::from));
-        let parser = discovery::with_found_data_dir(Cli::command());
+        let parser = discovery::with_found_data_dir(Root::command());
         matches = parser.try_get_matches_from(words).map_err(|e| cause(&e))?;
-        *cli = Cli::from_arg_matches(&matches).map_err(|e| cause(&e))?;
+        *cli = Root::from_arg_matches(&matches).map_err(|e| cause(&e))?;
     }
     if let Some((node, _)) = node_of(cli) {
         node.record = record;
@@ -339,7 +339,7 @@ fn defaults_of(node: &Node, dir: &Path) -> Outcome<Defaults> {
 }
 
 /// Applies the defaults that the command line decides. The worker applies the others.
-fn apply_defaults_of_0_1_0(cli: &mut Cli, matches: &ArgMatches) {
+fn apply_defaults_of_0_1_0(cli: &mut Root, matches: &ArgMatches) {
     if let Some(server) = server_of(cli) {
         server.proxy_webhooks.get_or_insert(false);
     }
@@ -365,7 +365,7 @@ fn ignore_peers_in_memory(server: &mut Server) -> Option<String> {
     Some("--store memory cannot be replicated, so --cluster-init and --server are ignored".into())
 }
 
-fn server_of(cli: &mut Cli) -> Option<&mut Server> {
+fn server_of(cli: &mut Root) -> Option<&mut Server> {
     match &mut cli.command {
         Command::Up(up) => Some(&mut up.server),
         Command::Server(server) => Some(server),
@@ -375,7 +375,7 @@ fn server_of(cli: &mut Cli) -> Option<&mut Server> {
 }
 
 /// Returns the node's flags and its data directory.
-fn node_of(cli: &mut Cli) -> Option<(&mut Node, PathBuf)> {
+fn node_of(cli: &mut Root) -> Option<(&mut Node, PathBuf)> {
     let server = match &mut cli.command {
         Command::Agent(agent) => return Some((&mut agent.node, agent.data.data_dir.clone())),
         Command::Up(up) => &mut up.server,

@@ -1,7 +1,7 @@
 //! `--etcd-prefix`, by which the API servers of several clusters share one etcd.
 
+use async_trait::async_trait;
 use futures::TryStreamExt;
-use luthier_assembly::async_trait;
 use luthier_store::{
     Error, ErrorKind, KeyRange, KeyValue, Op, OpResponse, RangeRequest, RangeResponse, Result,
     Store, StoreWrapper, Txn, TxnResponse, WatchRequest, WatchStream, WrappedStore,

@@ -4,7 +4,7 @@
 //! this way, and suites rely on their controller reading the mark from its cache in between.
 //! kube-apiserver is slow enough for that, and Luthier is not.
 
-use luthier_assembly::async_trait;
+use async_trait::async_trait;
 use luthier_env::{Env, MonotonicTime};
 use luthier_store::{Op, Result, Store, StoreWrapper, Txn, TxnResponse};
 use std::{

@@ -35,11 +35,8 @@ pub(super) fn own(cluster: &Cluster) -> Outcome<Document> {
     let path = cluster.data_dir().join(kubeconfig::FILE_NAME);
     let own = read(&path)?.extract(kubeconfig::CONTEXT);
     if own.authority().is_none() {
-        let name = &cluster.name;
-        return Err(format!(
-            "the cluster has no kubeconfig yet: run `luthier cluster start {name}`"
-        )
-        .into());
+        let start = cluster.start_command();
+        return Err(format!("the cluster has no kubeconfig yet: run `{start}`").into());
     }
     Ok(own.renamed(&cluster.context_name()))
 }

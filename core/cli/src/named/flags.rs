@@ -5,10 +5,11 @@ use crate::{
     Context, Outcome,
     args::Server,
     catalog::{self, Cluster},
-    cli::{Cli, Command, cluster::Create},
+    cli::{Command, Root, cluster::Create},
     config::{has_value_name, is_given},
     doctor::ranges::{is_unused, overlap},
     invocation::Invocation,
+    own_parts::OwnParts,
     usage_error::cause,
 };
 use clap::{CommandFactory, parser::ValueSource};
@@ -34,7 +35,11 @@ const RANGE_NUMBERS: Range<u8> = 44..240;
 const RANGE_FLAGS: [&str; 2] = ["cluster-cidr", "service-cidr"];
 
 /// Returns the flags to record, or fails if a server would refuse them.
-pub(super) fn of_new_cluster(cluster: &Cluster, args: &Create) -> Outcome<Vec<String>> {
+pub(super) fn of_new_cluster(
+    cluster: &Cluster,
+    args: &Create,
+    parts: &OwnParts,
+) -> Outcome<Vec<String>> {
     let mut given = args.flags.clone();
     given.extend(args.bind_address.map(|ip| format!("--bind-address={ip}")));
     let mut flags = normalize(&given)?;
@@ -43,9 +48,9 @@ pub(super) fn of_new_cluster(cluster: &Cluster, args: &Create) -> Outcome<Vec<St
         flags.push("--config=/dev/null".to_owned());
     }
 
-    let chosen = with_implied(cluster, &flags)?;
+    let chosen = with_implied(cluster, &flags, parts)?;
     let is_set = |name: &str| has(&chosen, name);
-    let mut defaults = defaults(cluster, &server_of(invocation(cluster, &flags)?));
+    let mut defaults = defaults(cluster, &server_of(invocation(cluster, &flags, parts)?));
     // Without root, each node has a network namespace of its own.
     if luthier_rootless::is_machine_root() {
         let missing = RANGE_FLAGS.into_iter().filter(|name| !is_set(name));
@@ -54,13 +59,17 @@ pub(super) fn of_new_cluster(cluster: &Cluster, args: &Create) -> Outcome<Vec<St
     defaults.retain(|flag| !is_set(name_of(flag)));
 
     flags.extend(defaults);
-    parse(cluster, &flags)?;
+    parse(cluster, &flags, parts)?;
     Ok(flags)
 }
 
 /// As [`parse`], for an existing cluster, whose files may have moved.
-pub(super) fn parse_recorded(cluster: &Cluster, flags: &[String]) -> Outcome<Server> {
-    parse(cluster, flags).map_err(|why| {
+pub(super) fn parse_recorded(
+    cluster: &Cluster,
+    flags: &[String],
+    parts: &OwnParts,
+) -> Outcome<Server> {
+    parse(cluster, flags, parts).map_err(|why| {
         let record = cluster.record_file();
         format!(
             "{why}\nEach start reads the files that the cluster was created with. Correct them or \
@@ -72,8 +81,8 @@ pub(super) fn parse_recorded(cluster: &Cluster, flags: &[String]) -> Outcome<Ser
 }
 
 /// Returns the settings that the cluster's server takes from `flags` and its configuration file.
-fn parse(cluster: &Cluster, flags: &[String]) -> Outcome<Server> {
-    let parsed = invocation(cluster, flags)?;
+fn parse(cluster: &Cluster, flags: &[String], parts: &OwnParts) -> Outcome<Server> {
+    let parsed = invocation(cluster, flags, parts)?;
     if parsed.start_faults.is_empty() {
         return Ok(server_of(parsed));
     }
@@ -88,18 +97,18 @@ fn server_of(parsed: Invocation) -> Server {
 }
 
 /// Returns `flags`, and those that their configuration file adds.
-fn with_implied(cluster: &Cluster, flags: &[String]) -> Outcome<Vec<String>> {
+fn with_implied(cluster: &Cluster, flags: &[String], parts: &OwnParts) -> Outcome<Vec<String>> {
     let mut all = flags.to_vec();
-    let implied = invocation(cluster, flags)?.implied;
+    let implied = invocation(cluster, flags, parts)?.implied;
     all.extend(implied.iter().map(|flag| flag.display().to_string()));
     Ok(all)
 }
 
-fn invocation(cluster: &Cluster, flags: &[String]) -> Outcome<Invocation> {
+fn invocation(cluster: &Cluster, flags: &[String], parts: &OwnParts) -> Outcome<Invocation> {
     let mut words = Vec::from(["luthier", "server", "--data-dir"].map(OsString::from));
     words.push(cluster.data_dir().into());
     words.extend(flags.iter().map(OsString::from));
-    Ok(Invocation::parse_with_faults(words).map_err(|e| cause(&e))?)
+    Ok(Invocation::parse_with_faults(words, parts).map_err(|e| cause(&e))?)
 }
 
 fn defaults(cluster: &Cluster, given: &Server) -> Vec<String> {
@@ -132,7 +141,8 @@ fn free_ranges<'a>(names: impl Iterator<Item = &'a str>, own: &[String]) -> Outc
     // A cluster with a damaged record does not start again.
     for other in catalog::all()? {
         let recorded = other.record().unwrap_or_default().flags;
-        flags.extend(with_implied(&other, &recorded).unwrap_or(recorded));
+        let implied = with_implied(&other, &recorded, &OwnParts::default());
+        flags.extend(implied.unwrap_or(recorded));
     }
     flags.retain(|flag| RANGE_FLAGS.contains(&name_of(flag)));
     let ranges = flags
@@ -154,7 +164,7 @@ fn free_ranges<'a>(names: impl Iterator<Item = &'a str>, own: &[String]) -> Outc
 
 /// Returns flags as `--name=value`, which mean the same in any directory and any later shell.
 fn normalize(given: &[String]) -> Outcome<Vec<String>> {
-    let mut root = Cli::command();
+    let mut root = Root::command();
     let words = ["luthier", "server"]
         .into_iter()
         .chain(given.iter().map(String::as_str));

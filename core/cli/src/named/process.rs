@@ -7,6 +7,7 @@ use crate::{
     health::ask,
     kubeconfig::{self, Kubeconfig},
     output::remark,
+    own_parts::OwnParts,
 };
 use k8s_openapi::api::core::v1::{Node, ServiceAccount};
 use kube::Api;
@@ -52,9 +53,10 @@ pub(super) async fn start(
     cluster: &Cluster,
     wait: Duration,
     interrupted: &Cancel,
+    own_parts: &OwnParts,
 ) -> Outcome {
     let words = cluster.record()?.flags;
-    let settings = flags::parse_recorded(cluster, &words)?;
+    let settings = flags::parse_recorded(cluster, &words, own_parts)?;
     let mut parts = Parts::default();
     let mut limit = API_TIMEOUT;
     if !wait.is_zero() {

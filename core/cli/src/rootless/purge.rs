@@ -3,7 +3,7 @@
 //! It is a process of its own. Its parent has threads, and must outlive the server, whose last act
 //! is to kill everything in the namespaces.
 
-use crate::{Context, Outcome, leftover_pods::end_pods, output::remark};
+use crate::{Context, Outcome, leftover_pods::end_pods, output::remark, own_parts::OwnParts};
 use luthier_assembly::{DataDir, ErrorKind};
 use luthier_env::Env;
 use luthier_rootless::{in_user_scope, is_machine_root};
@@ -52,7 +52,7 @@ pub(crate) fn run(data_dir: &Path, grace_limit: Duration) -> Outcome {
 }
 
 /// Does that work, if this process was started for it.
-pub(crate) fn run_if_asked() -> Option<ExitCode> {
+pub(crate) fn run_if_asked(parts: &OwnParts) -> Option<ExitCode> {
     let mut arguments = env::args_os().skip(1);
     arguments.next().filter(|first| first == ARGUMENT)?;
     let data_dir = PathBuf::from(arguments.next()?);
@@ -65,7 +65,7 @@ pub(crate) fn run_if_asked() -> Option<ExitCode> {
         .with_ansi(false)
         .init();
 
-    Some(match purge(&data_dir, grace_limit) {
+    Some(match purge(&data_dir, grace_limit, parts) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             remark(&why.to_string());
@@ -74,7 +74,7 @@ pub(crate) fn run_if_asked() -> Option<ExitCode> {
     })
 }
 
-fn purge(data_dir: &Path, grace_limit: Duration) -> Outcome {
+fn purge(data_dir: &Path, grace_limit: Duration, parts: &OwnParts) -> Outcome {
     let data = DataDir::open(data_dir)?;
     match data.enter_namespaces() {
         // No holder runs then, and so no container.
@@ -90,7 +90,7 @@ fn purge(data_dir: &Path, grace_limit: Duration) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    runtime.block_on(end_pods(&Env::real(), &data, grace_limit))?;
+    runtime.block_on(end_pods(&Env::real(), &data, grace_limit, parts))?;
     // A thread may be stuck on a dead mount.
     runtime.shutdown_background();
     Ok(data.destroy_namespaces()?)

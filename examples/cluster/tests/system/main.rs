@@ -34,6 +34,7 @@ mod networks;
 mod places;
 mod pressure;
 mod rendering;
+mod rights;
 mod rootless;
 mod runtimes;
 mod sandbox;

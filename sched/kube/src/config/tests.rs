@@ -1,4 +1,8 @@
 use super::*;
+use luthier_sched::{
+    NodeFilter, NodeId, NodeInfo, PerNodeFilter, PodInfo, Reason, ReasonId, Resolution, Resources,
+    Snapshot,
+};
 use serde_json::json;
 
 fn parse(rest: &str) -> Result<Configuration, ValidationErrors> {
@@ -88,5 +92,57 @@ fn device_timeouts_must_be_durations_in_range() {
         let path = format!("profiles[0].pluginConfig[0].args.{field}");
         let expected = format!("{path}: Invalid value: \"{value}\": {rule}");
         assert_eq!(errors(&format!("{field}: \"{value}\"")), Some(expected));
+    }
+}
+
+#[test]
+fn default_plugin_runs_unless_a_profile_disables_it() {
+    #[derive(Debug)]
+    struct Nowhere;
+
+    impl NodeFilter for Nowhere {
+        type View<'a> = ();
+        const REASONS: &'static [Reason] = &[Reason::fixed("refused", Resolution::None)];
+
+        fn name(&self) -> &'static str {
+            "Nowhere"
+        }
+
+        fn view<'a>(&self, _: &'a PodInfo, _: &'a Snapshot) {}
+
+        fn fits((): &(), _: NodeId) -> Result<(), ReasonId> {
+            Err(ReasonId(0))
+        }
+    }
+
+    let mut cluster = Snapshot::default();
+    cluster.set_node(NodeInfo::new("a").with_allocatable(Resources::new(1, 1)));
+
+    for (plugins, runs) in [
+        ("", true),
+        (
+            "multiPoint: { enabled: [{ name: Nowhere, weight: 2 }] }",
+            true,
+        ),
+        ("filter: { enabled: [{ name: Nowhere }] }", true),
+        ("multiPoint: { disabled: [{ name: Nowhere }] }", false),
+        (
+            "filter: { disabled: [{ name: Nowhere }] }, preFilter: { disabled: [{ name: Nowhere }] }",
+            false,
+        ),
+        (
+            "multiPoint: { disabled: [{ name: '*' }], enabled: [{ name: PrioritySort }, { name: DefaultBinder }] }",
+            false,
+        ),
+    ] {
+        let file = parse(&format!("profiles: [{{ plugins: {{ {plugins} }} }}]")).unwrap();
+        let make = |_: &Value| Ok(Plugin::filter(PerNodeFilter::new(Nowhere)));
+        let mut schedulers = file
+            .with_default_plugin("Nowhere", make)
+            .schedulers()
+            .unwrap();
+
+        let feasible = schedulers[0].1.feasible(&PodInfo::new("web"), &cluster);
+        assert_eq!(feasible.is_err(), runs, "{plugins}");
     }
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::cli::Cli;
+use crate::cli::Root;
 use clap::CommandFactory;
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ fn sorted(table: &'static str, line: &str) -> String {
 
 #[test]
 fn flag_is_listed_once_and_is_honoured_exactly_if_clap_has_it() {
-    let mut root = Cli::command();
+    let mut root = Root::command();
     root.build();
     for (program, table) in [("kube-apiserver", API_SERVER), ("etcd", ETCD)] {
         let mut defined = BTreeSet::new();

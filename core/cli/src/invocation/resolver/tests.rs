@@ -16,9 +16,13 @@ image-credential-provider-config=/etc/providers.yaml
 ";
 
 /// Parses the flags of a command and records them, as a start does. Also returns the notes.
-fn run(command: &str, dir: &Path, flags: &str) -> (Cli, String) {
+fn run(command: &str, dir: &Path, flags: &str) -> (Root, String) {
     let line = format!("luthier {command} -d {} {flags}", dir.display());
-    let mut parsed = Invocation::parse(line.split_whitespace().map(Into::into).collect()).unwrap();
+    let mut parsed = Invocation::parse(
+        line.split_whitespace().map(Into::into).collect(),
+        &Default::default(),
+    )
+    .unwrap();
     let (node, _) = node_of(&mut parsed.cli).unwrap();
     node.record.save(&dir.canonicalize().unwrap());
     (parsed.cli, parsed.notes.join("\n"))
@@ -27,7 +31,7 @@ fn run(command: &str, dir: &Path, flags: &str) -> (Cli, String) {
 fn start(dir: &Path, flags: &str) -> (Server, String) {
     match run("up", dir, flags) {
         (
-            Cli {
+            Root {
                 command: cli::Command::Up(up),
                 ..
             },
@@ -101,7 +105,7 @@ fn value_is_quoted_in_a_note_but_not_in_the_start_that_keeps_it() {
 
 #[test]
 fn kept_switch_ends_when_the_file_turns_it_off() {
-    let root = Cli::command();
+    let root = Root::command();
     let flags = root.find_subcommand("server").unwrap().get_arguments();
     let switches = flags.filter(|arg| !arg.get_action().takes_values());
     let names = switches.filter_map(Arg::get_long);
@@ -471,7 +475,8 @@ async fn keep_lost_voters_reaches_the_builder_and_is_kept() {
     let temp = tempfile::tempdir().unwrap();
     let turns_removal_off = |flags| {
         let builder = luthier_assembly::ControlPlane::builder(luthier_env::Env::real());
-        let builder = crate::server::with_values(builder, &start(temp.path(), flags).0);
+        let builder =
+            crate::server::with_values(builder, &start(temp.path(), flags).0, &Default::default());
         format!("{:?}", builder.unwrap()).contains("removes_lost_voters: Some(false)")
     };
 

@@ -2,7 +2,7 @@
 
 use crate::{
     args::Server,
-    cli::{Cli, Command},
+    cli::{Command, Root},
     invocation::Invocation,
     k3s::{FLAGS, Treatment},
 };
@@ -24,7 +24,10 @@ fn invocation(words: &str, texts: &[&str]) -> Result<Invocation, String> {
         fs::write(dir.path().join(format!("config.yaml.d/{n}.yaml")), text).unwrap();
     }
     let line = format!("luthier {words} --config {}", file.display());
-    let parsed = Invocation::parse(line.split(' ').map(Into::into).collect());
+    let parsed = Invocation::parse(
+        line.split(' ').map(Into::into).collect(),
+        &Default::default(),
+    );
     parsed.map_err(|e| e.to_string())
 }
 
@@ -214,7 +217,9 @@ fn unreadable_file_hides_no_fault_of_its_drop_ins() {
     fs::write(dir.path().join("a.yaml.d/b.yaml"), "selinux: true").unwrap();
 
     let words = vec!["luthier".into(), "server".into(), "-c".into(), file.into()];
-    let error = Invocation::parse(words).unwrap_err().to_string();
+    let error = Invocation::parse(words, &Default::default())
+        .unwrap_err()
+        .to_string();
 
     assert_lines(&error, &["a.yaml: Is a directory", "b.yaml: line 1"]);
 }
@@ -416,7 +421,7 @@ fn kubelet_configuration_is_honoured_below_the_flags() {
 
 #[test]
 fn every_honoured_flag_of_the_table_has_a_counterpart() {
-    let root = Cli::command();
+    let root = Root::command();
     let server = root.find_subcommand("server").unwrap();
     let arguments = server.get_arguments().chain(root.get_arguments());
     let own = Vec::from_iter(arguments.filter_map(clap::Arg::get_long));

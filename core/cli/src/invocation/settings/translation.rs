@@ -2,7 +2,7 @@
 
 use super::{KUBELET_ARG, Settings, interface, kubelet_file};
 use crate::{
-    cli::Cli,
+    cli::Root,
     config::{Setting, boolean, find},
     envtest::flags as envtest,
     k3s::{self, Flag, Treatment},
@@ -226,7 +226,7 @@ fn similar_setting(program: &str, name: &str) -> String {
 }
 
 fn is_flag_of_server(name: &str) -> bool {
-    let root = Cli::command();
+    let root = Root::command();
     root.find_subcommand("server")
         .is_some_and(|server| find(server, name).is_some())
 }

@@ -5,9 +5,10 @@ use crate::sandbox::Sandbox;
 use luthier_lab::require;
 use std::collections::BTreeMap;
 
-const API_SERVER_FLAGS: &str = include_str!("../../../src/envtest/kube_apiserver_flags.txt");
-const ETCD_FLAGS: &str = include_str!("../../../src/envtest/etcd_flags.txt");
-const GATES: &str = include_str!("../../../src/kube_apiserver/gates.txt");
+const API_SERVER_FLAGS: &str =
+    include_str!("../../../../../core/cli/src/envtest/kube_apiserver_flags.txt");
+const ETCD_FLAGS: &str = include_str!("../../../../../core/cli/src/envtest/etcd_flags.txt");
+const GATES: &str = include_str!("../../../../../core/cli/src/kube_apiserver/gates.txt");
 
 /// Returns the first word of each line, with the word that follows after one space.
 fn first_words<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeMap<&'a str, &'a str> {

@@ -1,0 +1,41 @@
+//! A program whose store, runtime and network plugin replace the built-in ones.
+
+use crate::lab::Lab;
+use luthier_lab::Daemon;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_replaced-parts");
+
+#[test]
+fn own_parts_run_a_pod_which_down_removes_after_a_kill() {
+    let lab = Lab::new(PROGRAM, 1);
+    let server = lab.script("exec own server -d node-0 --node-name only --eviction-hard=");
+    let server = Daemon::start(server, &lab.dir.path().join("log"), "only is ready").unwrap();
+
+    lab.sh(r#"
+        test ! -e node-0/store
+        (kubectl create configmap reserved 2>&1 || true) | grep 'this name is reserved'
+        pod lasting a "echo \$\$ >$HOME/pid; exec sleep 1000"
+        eventually test -s pid
+        test -n "$(ls node-0/own)"
+        test "$(cat node-0/own-network)" = open
+    "#);
+    drop(server);
+
+    lab.sh(r#"
+        kill -0 "$(cat pid)"
+        own down -d node-0
+        eventually test ! -e "/proc/$(cat pid)/cwd"
+        test "$(cat node-0/own-network)" = removed
+    "#);
+}
+
+#[test]
+fn test_server_has_the_admission_rule() {
+    let lab = Lab::new(PROGRAM, 1);
+    let server = lab.script("exec own test-server --write-kubeconfig config");
+    let _server = Daemon::start(server, &lab.dir.path().join("log"), "cluster is at").unwrap();
+
+    let refusal = lab.sh("! kubectl --kubeconfig config create configmap reserved 2>&1");
+
+    assert!(refusal.contains("this name is reserved"), "{refusal}");
+}
