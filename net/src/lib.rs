@@ -42,7 +42,11 @@
 //!
 //! # Features
 //! - `userspace`: a service proxy in this process, which needs no privileges or kernel support.
+//!   It is for Unix only.
 //! - `testing`: contract tests for implementations of the traits, run by `testing::verify`.
+
+#[cfg(all(feature = "userspace", not(unix)))]
+compile_error!("the feature `userspace` of luthier-net needs Unix, such as Linux or macOS");
 
 mod announce;
 mod attach;
@@ -58,7 +62,7 @@ mod service;
 mod simulated;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-#[cfg(feature = "userspace")]
+#[cfg(all(feature = "userspace", unix))]
 mod userspace;
 mod wrapper;
 
@@ -79,7 +83,7 @@ pub use service::{
     ServiceDelta, ServiceState,
 };
 pub use simulated::{MemoryPolicies, MemoryServices, Simulated};
-#[cfg(feature = "userspace")]
+#[cfg(all(feature = "userspace", unix))]
 pub use userspace::{EndpointSockets, LocalSockets, PortForwarder, UserspaceProxy};
 pub use wrapper::{NetworkWrapper, Wrapped};
 

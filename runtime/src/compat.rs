@@ -31,17 +31,17 @@ pub(crate) mod root {
     #[doc(hidden)]
     pub const EXEC_OUTPUT_LIMIT: usize = crate::MAX_EXEC_OUTPUT_BYTES;
 
-    #[cfg(feature = "process")]
+    #[cfg(all(feature = "process", target_os = "linux"))]
     #[deprecated(since = "0.1.0", note = "renamed to `ContainerBackend`")]
     #[doc(hidden)]
     pub use crate::ContainerBackend as Kind;
 
-    #[cfg(feature = "process")]
+    #[cfg(all(feature = "process", target_os = "linux"))]
     #[deprecated(since = "0.1.0", note = "renamed to `PrepareContext`")]
     #[doc(hidden)]
     pub type Preparing<'a> = crate::PrepareContext<'a>;
 
-    #[cfg(feature = "process")]
+    #[cfg(all(feature = "process", target_os = "linux"))]
     #[deprecated(since = "0.1.0", note = "renamed to `PreparedContainer`")]
     #[doc(hidden)]
     pub type Prepared = crate::PreparedContainer;
@@ -61,14 +61,14 @@ impl crate::Session {
     pub const DEPTH: usize = Self::CHANNEL_CAPACITY;
 }
 
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 pub(crate) mod cgroup {
     #[deprecated(since = "0.1.0", note = "renamed to `Cgroup`")]
     #[doc(hidden)]
     pub type Group = crate::cgroup::Cgroup;
 }
 
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 pub(crate) mod shim {
     #[deprecated(since = "0.1.0", note = "renamed to `LaunchContext`")]
     #[doc(hidden)]

@@ -31,7 +31,7 @@
 //! | feature | runtime |
 //! |---|---|
 //! | `simulated` | [`Simulated`]: thousands of in-memory containers, in virtual time |
-//! | `process` | [`ProcessRuntime`]: host programs, with a per-pod [`shim`] that outlives the agent |
+//! | `process` | [`ProcessRuntime`]: host programs on Linux, with a per-pod [`shim`] that outlives the agent |
 //!
 //! `luthier-runtime-oci` runs containers from images with the same shim. To test your own runtime,
 //! enable the `testing` feature and call [`testing::verify_strict`]. To change operations of an
@@ -53,13 +53,16 @@
     )
 )]
 
+#[cfg(all(feature = "process", not(target_os = "linux")))]
+compile_error!("the feature `process` of luthier-runtime needs Linux");
+
 mod accounting;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 pub mod cdi;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 pub mod cgroup;
 mod compat;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 pub mod confine;
 mod container;
 mod error;
@@ -69,15 +72,15 @@ mod image;
 mod image_wrapper;
 mod limitation;
 mod mapped_ids;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 mod marker;
 mod memory_disk;
 mod options;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 mod os;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 mod process;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 mod procfs;
 mod router;
 #[cfg(test)]
@@ -85,7 +88,7 @@ mod router;
 mod router_tests;
 mod runtime;
 mod sandbox;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 pub mod shim;
 #[cfg(feature = "simulated")]
 mod simulated;
@@ -117,7 +120,7 @@ pub use image_wrapper::{ImageWrapper, wrap_images};
 pub use limitation::LimitationCause;
 pub use mapped_ids::MappedIds;
 pub use memory_disk::MemoryDisk;
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 pub use process::{
     Companion, ContainerBackend, PodMeter, PrepareContext, PreparedContainer, ProcessOptions,
     ProcessRuntime, socket_in,
@@ -128,7 +131,7 @@ pub use runtime::{
     RuntimeStatus,
 };
 pub use sandbox::{Dns, IdRange, PortMapping, Sandbox, SandboxConfig, SandboxId, SandboxNetwork};
-#[cfg(feature = "process")]
+#[cfg(all(feature = "process", target_os = "linux"))]
 pub use shim::Shim;
 #[cfg(feature = "simulated")]
 pub use simulated::{EnvironmentPool, Program, Simulated};

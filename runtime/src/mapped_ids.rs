@@ -120,13 +120,13 @@ impl MappedIds {
     }
 
     /// Returns the highest group ID.
-    #[cfg(feature = "process")]
+    #[cfg(all(feature = "process", target_os = "linux"))]
     pub(crate) fn last_group(&self) -> u32 {
         self.groups.0.last().map_or(0, |range| *range.end())
     }
 
     /// Reads the IDs if this process is the root of a user namespace, but not of the machine.
-    #[cfg(feature = "process")]
+    #[cfg(all(feature = "process", target_os = "linux"))]
     pub(crate) fn of_namespace_root() -> Option<Self> {
         Self::read().filter(|_| luthier_env::Rights::probe().is_root())
     }

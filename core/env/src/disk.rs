@@ -5,6 +5,7 @@ use std::{any::Any, fmt::Debug, io, time::Duration};
 mod atomic;
 mod memory;
 mod real;
+mod system;
 
 pub use atomic::{AtomicFile, replace_disk_file, replace_file, replace_file_unsynced};
 pub use memory::MemoryDisk;
@@ -36,6 +37,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Opens an existing file. On a read-only disk, opening may succeed and writes then fail.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     /// Creates an empty file that only its owner can read, truncating any file of that name.
+    /// On Windows, a file of a [`RealDisk`] has the access rights of its directory instead.
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     /// Renames a file, replacing any file named `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;

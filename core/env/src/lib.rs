@@ -47,6 +47,7 @@ mod hash;
 mod health;
 #[cfg(target_os = "linux")]
 mod linux;
+mod open_files;
 mod os;
 mod panics;
 mod remedy;
@@ -82,6 +83,7 @@ pub use text::decode_text;
 pub use {
     cancel::CancelOnDrop,
     format_version::refuse_newer_format,
+    open_files::max_open_files,
     os::Os,
     rights::{MissingRight, Right, Rights},
     search_path::program_candidates,

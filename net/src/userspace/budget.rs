@@ -1,6 +1,6 @@
 //! The bounds on a relay's connections and flows, which no single source can use up.
 
-use luthier_env::{MonotonicTime, lock};
+use luthier_env::{MonotonicTime, lock, max_open_files};
 use std::{
     collections::BTreeMap,
     net::IpAddr,
@@ -33,12 +33,6 @@ impl Budgets {
             flows: Budget::new(open_files, OPEN_FILES_PER_FLOW),
         }
     }
-}
-
-fn max_open_files() -> Option<usize> {
-    let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-    let (_, values) = limits.split_once("Max open files")?;
-    values.split_whitespace().next()?.parse().ok()
 }
 
 /// A number of slots. A source gets three quarters of those that the others leave, because one

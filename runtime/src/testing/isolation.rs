@@ -9,7 +9,11 @@ use crate::{
     AppArmor, ContainerConfig, ContainerId, ContainerRuntimeExt, Device, Mount, Result,
     SandboxConfig, SandboxId, Seccomp,
 };
-use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const MEMORY_LIMIT_BYTES: u64 = 32 << 20;
@@ -50,8 +54,7 @@ impl<'a> Probe<'a> {
             disk.create_directory(&path);
             return Ok(path);
         }
-        fs::create_dir_all(&path)
-            .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o777)))
+        create_shared_directory(&path)
             .map_err(|e| EarlyExit::Failed(format!("{}: {e}", path.display())))?;
         Ok(path)
     }
@@ -123,6 +126,20 @@ impl<'a> Probe<'a> {
         ensure!(holds, "`{}` ended with {code} {mode}", self.script);
         Ok(())
     }
+}
+
+#[cfg(unix)]
+fn create_shared_directory(path: &Path) -> io::Result<()> {
+    use std::os::unix::fs::PermissionsExt;
+
+    fs::create_dir_all(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o777))
+}
+
+/// Without modes, it is the runtime's file sharing that decides who in a container may write.
+#[cfg(not(unix))]
+fn create_shared_directory(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path)
 }
 
 pub(super) async fn no_new_privileges(f: &dyn Fixture) -> CaseResult {

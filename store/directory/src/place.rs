@@ -20,6 +20,9 @@ use std::{
 ///
 /// Save it in the directory at each start, and compare the saved one at the next.
 ///
+/// On other systems than Linux, only the path and the inode are known. A move or a copy is then
+/// detected, but a reboot or a clone of the disk is not.
+///
 /// ```
 /// use luthier_directory::{Lock, Place, Rival};
 ///
@@ -85,7 +88,8 @@ impl Place {
         Inode::of(dir).is_ok_and(|inode| inode == self.inode)
     }
 
-    /// Returns whether the place was recorded since this machine last started.
+    /// Returns whether the place was recorded since this machine last started. Without Linux's
+    /// ID of a boot, that cannot be ruled out, and the answer is always `true`.
     pub fn is_of_this_boot(&self) -> bool {
         self.boot_id == boot_id()
     }

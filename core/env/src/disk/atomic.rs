@@ -1,11 +1,10 @@
 //! Atomic replacement of a file: write a temporary sibling, sync it, rename it, sync the directory.
 
-use super::{Disk, DiskFile};
+use super::{Disk, DiskFile, system};
 use std::{
     ffi::OsString,
     fs::{self, File},
     io::{self, ErrorKind, Write},
-    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
@@ -16,6 +15,10 @@ use std::{
 ///
 /// # Assumptions
 /// There is no concurrent writer of the file or of its temporary sibling, `<path>.luthier.new`.
+///
+/// # Caveats
+/// On Windows, the file inherits the access control list of its directory, and so is only as
+/// private as that.
 ///
 /// # Errors
 /// Returns any file system error.
@@ -66,6 +69,9 @@ pub fn replace_disk_file(
 ///
 /// It is [`replace_file`] in steps, for content that is streamed or needs another mode or owner.
 /// Dropping it without a commit removes the temporary file and keeps the old content.
+///
+/// # Caveats
+/// Windows has no modes. There the file inherits the access control list of its directory.
 #[derive(Debug)]
 pub struct AtomicFile {
     file: File,
@@ -122,7 +128,7 @@ impl AtomicFile {
     pub fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;
         self.rename()?;
-        File::open(self.path.parent().unwrap_or(&self.path))?.sync_all()
+        system::sync_directory(self.path.parent().unwrap_or(&self.path))
     }
 
     /// Gives the file its name, with the guarantees of [`replace_file_unsynced`].
@@ -135,9 +141,9 @@ impl AtomicFile {
 
     fn open(path: PathBuf, temporary: PathBuf) -> io::Result<Self> {
         let mut options = File::options();
-        options.read(true).write(true).create_new(true).mode(0o600);
+        options.read(true).write(true).create_new(true);
         Ok(Self {
-            file: options.open(&temporary)?,
+            file: system::open_private(&mut options, &temporary)?,
             path,
             temporary: Some(temporary),
         })
@@ -175,10 +181,12 @@ impl Drop for AtomicFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
 
     #[test]
+    #[cfg(unix)]
     fn replace_file_sets_mode_0600_despite_stale_temporary_file() {
+        use std::os::unix::fs::PermissionsExt;
+
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
         for left in [path.clone(), path.with_added_extension("luthier.new")] {

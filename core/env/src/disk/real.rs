@@ -1,12 +1,15 @@
-use super::{Disk, DiskFile, DiskLock};
+use super::{Disk, DiskFile, DiskLock, system};
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io,
-    os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
 /// A [`Disk`] backed by a directory of the local file system.
+///
+/// # Caveats
+/// Windows has no modes. There the directory and its files inherit the access control list of the
+/// directory above, so keep secrets below one that others cannot read, such as `%LOCALAPPDATA%`.
 #[derive(Debug)]
 pub struct RealDisk {
     path: PathBuf,
@@ -24,13 +27,10 @@ impl RealDisk {
     pub fn new(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = std::path::absolute(path)?;
         let missing: Vec<_> = path.ancestors().take_while(|p| !p.exists()).collect();
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&path)?;
+        system::create_private_directory(&path)?;
         for parent in missing.iter().filter_map(|p| p.parent()) {
             // Sync the parent, or a power loss could drop the new directory and its content.
-            File::open(parent)?.sync_all()?;
+            system::sync_directory(parent)?;
         }
         Ok(Self {
             path,
@@ -50,11 +50,8 @@ impl RealDisk {
     }
 
     fn file(&self, name: &str, options: &mut OpenOptions) -> io::Result<File> {
-        options
-            .read(true)
-            .write(self.writable)
-            .mode(0o600)
-            .open(self.path.join(name))
+        options.read(true).write(self.writable);
+        system::open_private(options, &self.path.join(name))
     }
 
     fn check_writable(&self) -> io::Result<()> {
@@ -101,7 +98,7 @@ impl Disk for RealDisk {
         fs::remove_file(self.path.join(name))
     }
     fn sync(&self) -> io::Result<()> {
-        File::open(&self.path)?.sync_all()
+        system::sync_directory(&self.path)
     }
     fn lock(&self) -> io::Result<DiskLock> {
         let file = match self.file(LOCK_FILE, OpenOptions::new().create(self.writable)) {
@@ -136,15 +133,16 @@ impl Drop for FileLockGuard {
     }
 }
 
+/// On Windows, reads and writes also move the file's cursor.
 impl DiskFile for File {
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
     fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
-        self.read_exact_at(out, at)
+        system::read_exact_at(self, out, at)
     }
     fn write(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
-        self.write_all_at(data, at)
+        system::write_all_at(self, data, at)
     }
     #[cfg(target_os = "linux")]
     fn write_direct(&mut self, at: u64, data: &[u8]) -> io::Result<()> {
@@ -155,7 +153,7 @@ impl DiskFile for File {
         // of it.
         let by_pages = |file: &Self| {
             let mut pages = data.chunks(PAGE_BYTES).zip((at..).step_by(PAGE_BYTES));
-            pages.try_for_each(|(page, at)| file.write_all_at(page, at))
+            pages.try_for_each(|(page, at)| system::write_all_at(file, page, at))
         };
         if !aligned || set_direct(self, true).is_err() {
             return by_pages(self);
@@ -165,7 +163,7 @@ impl DiskFile for File {
         let start = buffer.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
         buffer.resize(start, 0);
         buffer.extend_from_slice(data);
-        let written = self.write_all_at(&buffer[start..], at);
+        let written = system::write_all_at(self, &buffer[start..], at);
         set_direct(self, false)?;
         match written {
             // The file system requires larger blocks.

@@ -148,9 +148,7 @@ impl Platform for Real {
     }
 
     fn max_descriptors(&self) -> Option<usize> {
-        let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-        let (_, rest) = limits.split_once("Max open files")?;
-        rest.split_whitespace().next()?.parse().ok()
+        luthier_env::max_open_files()
     }
 
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {

@@ -1,10 +1,10 @@
 //! The identity of a file system, whose clone has the same inodes.
 
-use nix::sys::{stat::major, statfs::statfs, statvfs::statvfs};
 use serde::{Deserialize, Serialize};
-use std::{fs, os::unix::fs::MetadataExt, path::Path};
+use std::path::Path;
 
 /// The magic numbers of ext4, Btrfs and ZFS. Others, such as XFS, derive their ID from the device.
+#[cfg(target_os = "linux")]
 const TYPES_WITH_LASTING_IDS: [u32; 3] = [0xef53, 0x9123_683e, 0x2fc1_2fc1];
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -16,7 +16,11 @@ pub(super) struct FileSystem {
 }
 
 impl FileSystem {
+    #[cfg(target_os = "linux")]
     pub(super) fn of(dir: &Path) -> Self {
+        use nix::sys::{stat::major, statfs::statfs, statvfs::statvfs};
+        use std::{fs, os::unix::fs::MetadataExt};
+
         let has_lasting_id = statfs(dir).is_ok_and(|found| {
             TYPES_WITH_LASTING_IDS.contains(&(found.filesystem_type().0 as u32))
         });
@@ -27,6 +31,12 @@ impl FileSystem {
             // Each mount of a file system without a device draws a new number.
             device: device.filter(|device| major(*device) != 0),
         }
+    }
+
+    /// Returns an unknown identity: other systems do not promise which of their numbers last.
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn of(_dir: &Path) -> Self {
+        Self::default()
     }
 
     pub(super) fn is_on_a_disk(&self) -> bool {
