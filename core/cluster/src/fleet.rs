@@ -1,4 +1,150 @@
 //! An orchestrator for work of your own type, without Kubernetes.
+//!
+//! A *fleet* has servers, which store each *work* and bind it to an agent, and agents, which run it.
+//! You write a [`Spec`], which describes one work, and a [`Driver`], which runs it on a machine.
+//! Luthier adds replication, scheduling, restarts and TLS.
+//!
+//! # A first program
+//! ```toml
+//! [dependencies]
+//! luthier = { path = "../luthier/core/cluster", default-features = false, features = ["fleet"] }
+//! serde = { version = "1", features = ["derive"] }
+//! tempfile = "3"
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
+//!
+//! This program starts a server, an agent and a client, and runs one virtual machine. The three
+//! talk over TLS on loopback, so they work alike as programs on three machines.
+//!
+//! ```
+//! use luthier::fleet::{Agent, Client, Driver, DriverError, Env, Machine, PodInfo, Resources};
+//! use luthier::fleet::{Role, Server, Spec, State, async_trait};
+//! use std::{collections::BTreeMap, sync::Mutex};
+//!
+//! #[derive(Clone, serde::Serialize, serde::Deserialize)]
+//! struct Vm {
+//!     cores: i64,
+//! }
+//!
+//! impl Spec for Vm {
+//!     fn describe(&self, pod: PodInfo) -> PodInfo {
+//!         // Thousandths of a core, and bytes of memory.
+//!         pod.with_requests(Resources::new(self.cores * 1_000, 1 << 30))
+//!     }
+//! }
+//!
+//! /// A table of runs in place of a real hypervisor.
+//! #[derive(Default)]
+//! struct Hypervisor(Mutex<BTreeMap<String, State>>);
+//!
+//! #[async_trait]
+//! impl Driver<Vm> for Hypervisor {
+//!     // The agent may repeat a start or a stop, so both must be idempotent.
+//!     async fn start(&self, id: &str, _vm: &Vm) -> Result<(), DriverError> {
+//!         self.0.lock().unwrap().insert(id.to_owned(), State::Running(vec![]));
+//!         Ok(())
+//!     }
+//!
+//!     async fn stop(&self, id: &str) -> Result<(), DriverError> {
+//!         self.0.lock().unwrap().remove(id);
+//!         Ok(())
+//!     }
+//!
+//!     async fn list(&self) -> Result<BTreeMap<String, State>, DriverError> {
+//!         Ok(self.0.lock().unwrap().clone())
+//!     }
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let env = Env::real();
+//!     let state = tempfile::tempdir()?;
+//!     let machine = |name: &str| Machine::real(&env, state.path().join(name));
+//!
+//!     let server = Server::builder::<Vm>(&machine("server"), "127.0.0.1:0").start().await?;
+//!
+//!     let capacity = Resources::new(4_000, 8 << 30);
+//!     let agent = Agent::new(&machine("host-a"), "host-a", capacity, Hypervisor::default());
+//!     let (address, token) = (server.address(), server.token(Role::Agent));
+//!     let agent = env.spawn("agent", async move { agent.run(&address, &token).await });
+//!
+//!     let token = server.token(Role::Client);
+//!     let client = Client::new(&machine("laptop"), &server.address(), &token)?;
+//!     client.create("db", &Vm { cores: 3 }).await?;
+//!     let db = client.until("db", |db| matches!(db.state, State::Running(_))).await?;
+//!     assert_eq!(db.agent.as_deref(), Some("host-a"));
+//!     println!("{} is running", db.name);
+//!
+//!     drop(agent);
+//!     server.stop().await;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! # A first test
+//! ```toml
+//! [dev-dependencies]
+//! luthier = { path = "../luthier/core/cluster", default-features = false, features = ["testing"] }
+//! ```
+//!
+//! With [`testing`], the same code runs on simulated machines in virtual time, and a seed always
+//! gives the same history. The feature `simulated` is enough for this test, and builds no Kubernetes
+//! crate.
+//!
+//! ```test_harness
+//! use luthier::fleet::testing::{self, SimulatedMachines};
+//! use luthier::fleet::{Client, Role, Server};
+//! # use luthier::fleet::{PodInfo, Resources, Spec};
+//! # #[derive(Clone, serde::Serialize, serde::Deserialize)]
+//! # struct Vm { cores: i64 }
+//! # impl Spec for Vm {
+//! #     fn describe(&self, pod: PodInfo) -> PodInfo {
+//! #         pod.with_requests(Resources::new(self.cores * 1_000, 1 << 30))
+//! #     }
+//! # }
+//!
+//! #[test]
+//! fn work_survives_a_reboot_of_the_server() -> luthier::fleet::Result<()> {
+//!     testing::run(1, async |sim| {
+//!         let machines = SimulatedMachines::new(&sim);
+//!         let address = "10.0.0.1:7000";
+//!         let server = Server::builder::<Vm>(&machines.boot("server"), address).start().await?;
+//!         let token = server.token(Role::Client);
+//!         let client = Client::new(&machines.boot("laptop"), address, &token)?;
+//!         client.create("db", &Vm { cores: 3 }).await?;
+//!
+//!         let rebooted = machines.boot("server");
+//!         drop(server);
+//!         let _server = Server::builder::<Vm>(&rebooted, address).start().await?;
+//!
+//!         assert!(client.get("db").await?.is_some());
+//!         Ok(())
+//!     })
+//! }
+//! ```
+//!
+//! # Tasks
+//! | to | use | further feature |
+//! |---|---|---|
+//! | choose where a work runs | [`Spec::describe`], [`NodeSelector`], [`Agent::with_label`] | |
+//! | restart a work, or give it a deadline | [`Spec::policy`], [`Policy`] | |
+//! | change, follow or delete work | [`Client::update`], [`Client::watch`], [`Client::delete`] | |
+//! | pass logs or commands through to a run | [`Driver::open`], [`Client::open`] | |
+//! | run three or five servers | [`ServerBuilder::with_join`] | |
+//! | back up and restore the servers | [`Backups`], [`Server::restore`] | |
+//! | drain an agent | [`Client::set_availability`] | |
+//! | run a control loop on the leader | [`ServerBuilder::with_loop`], [`ControlLoop`] | |
+//! | store objects of your own | [`Client::store`], [`Mirror`] | |
+//! | place work by rules of your own | [`ServerBuilder::with_scheduler`] | |
+//! | run containers without writing a driver | [`containers`] | `oci` |
+//! | run them without root | [`rootless`] | `user-namespaces` |
+//! | connect them across machines | [`network`] | `fleet-network` |
+//! | keep the state in etcd | [`ServerBuilder::with_store`], [`etcd`] | `etcd` |
+//! | test a driver, or a fleet under faults | [`testing::verify`], [`testing::Simulation`] | `testing` |
+//!
+//! The [reference](luthier_orchestrator::fleet) lists a fleet's guarantees, health checks and
+//! bounds. The manual goes on in `docs/sdk/orchestrator.md`, and `examples/job-pool` is a whole
+//! program to copy.
 
 #[doc(inline)]
 pub use async_trait::async_trait;
@@ -60,9 +206,6 @@ pub mod files {
 /// `AgentNetwork`, which needs the feature `fleet-network`.
 #[cfg(any(feature = "fleet", feature = "net-node"))]
 pub mod network {
-    #[cfg(feature = "fleet")]
-    #[doc(inline)]
-    pub use luthier_apimachinery::name::is_label;
     #[doc(inline)]
     pub use luthier_net::Protocol;
     #[cfg(feature = "net-node")]
@@ -139,7 +282,7 @@ pub mod testing {
     pub use luthier_orchestrator::fleet::{Sickness, SimulatedMachines};
     #[cfg(feature = "simulated")]
     #[doc(inline)]
-    pub use luthier_sim::{Failure, Network, Sim, run};
+    pub use luthier_sim::{Failure, Network, Sim, Simulation as SimBuilder, run};
 }
 
 /// A reader of YAML and JSON, for files in which your users describe their work.
