@@ -8,10 +8,8 @@
 
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
 use kube::{Api, Client, ResourceExt};
-use luthier::{
-    core::Next,
-    env::Env,
-    kube::{Controller, Operator, Parts, ReconcileResult, Writer, shutdown_signal},
+use luthier::operator::{
+    Controller, Env, Next, Operator, Parts, ReconcileResult, Writer, shutdown_signal,
 };
 use luthier_example_controller::{WebApp, apply, listed_app};
 use std::{error::Error, sync::Arc};

@@ -19,7 +19,7 @@ mod web_apps;
 
 pub use web_apps::{WebApp, WebAppSpec, WebAppStatus, apply, listed_app, web_apps};
 
-use luthier::{env::Env, kube::Operator};
+use luthier::operator::{Env, Operator};
 
 /// Returns the operator that `main` and the tests run.
 pub fn operator(env: Env, client: kube::Client) -> Operator {

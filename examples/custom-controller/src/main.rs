@@ -1,10 +1,7 @@
 //! Runs the controller against the cluster in the kubeconfig until SIGTERM or Ctrl-C.
 
 use kube::{Client, CustomResourceExt};
-use luthier::{
-    env::Env,
-    kube::{install_crds, shutdown_signal},
-};
+use luthier::operator::{Env, install_crds, shutdown_signal};
 use luthier_example_controller::{WebApp, operator, plain};
 use std::error::Error;
 

@@ -2,8 +2,7 @@
 
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
 use kube::{Api, CustomResource, ResourceExt};
-use luthier::core::Next;
-use luthier::kube::{ApiError, Controller, ObjectKey, Parts, ReconcileResult, Writer};
+use luthier::operator::{ApiError, Controller, Next, ObjectKey, Parts, ReconcileResult, Writer};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::sync::Arc;

@@ -3,10 +3,12 @@
 use crate::{Job, records::NODE_INDEX};
 use async_trait::async_trait;
 use futures::StreamExt;
-use luthier::orchestrator::{Mirror, Record};
-use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
-use luthier_net::{AttachKey, AttachRequest, AttachTarget, NetworkPlugin};
-use luthier_runtime::{ContainerConfig, ContainerRuntime, Hint, SandboxConfig, SandboxNetwork};
+use luthier::{
+    core::{Cache, ControlLoop, Ctx, Next, Sources},
+    fleet::{Mirror, Record},
+    net::{AttachKey, AttachRequest, AttachTarget, NetworkPlugin},
+    runtime::{ContainerConfig, ContainerRuntime, Hint, SandboxConfig, SandboxNetwork},
+};
 use std::sync::Arc;
 
 /// The image that every job runs.
@@ -32,13 +34,13 @@ pub struct NodeAgent {
 pub enum AgentError {
     /// The job's status could not be written.
     #[error(transparent)]
-    Store(#[from] luthier_store::Error),
+    Store(#[from] luthier::store::Error),
     /// A sandbox or container operation failed.
     #[error(transparent)]
-    Runtime(#[from] luthier_runtime::Error),
+    Runtime(#[from] luthier::runtime::Error),
     /// The job's network could not be attached or detached.
     #[error(transparent)]
-    Network(#[from] luthier_net::Error),
+    Network(#[from] luthier::net::Error),
 }
 
 #[async_trait]

@@ -1,14 +1,16 @@
 //! Node failure detection: each node sends heartbeats, and the control plane monitors them.
 //!
-//! The example's store has no leases. With one that has, `luthier::orchestrator::LeasedKey`
+//! The example's store has no leases. With one that has, `luthier::fleet::parts::LeasedKey`
 //! replaces this file.
 
 use crate::Node;
 use async_trait::async_trait;
-use luthier::orchestrator::{Mirror, Record};
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_env::MonotonicTime;
-use luthier_store::Revision;
+use luthier::{
+    core::{ControlLoop, Ctx, Next, Sources},
+    env::MonotonicTime,
+    fleet::{Mirror, Record},
+    store::Revision,
+};
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard, PoisonError},
@@ -34,7 +36,7 @@ pub struct Heartbeat {
 #[async_trait]
 impl ControlLoop for Heartbeat {
     type Key = ();
-    type Error = luthier_store::Error;
+    type Error = luthier::store::Error;
 
     fn name(&self) -> &'static str {
         "heartbeat"
@@ -101,7 +103,7 @@ impl NodeMonitor {
 #[async_trait]
 impl ControlLoop for NodeMonitor {
     type Key = String;
-    type Error = luthier_store::Error;
+    type Error = luthier::store::Error;
 
     fn name(&self) -> &'static str {
         "node-monitor"

@@ -12,7 +12,7 @@
 //! | | [`Heartbeat`], [`NodeMonitor`] | detect and delete failed nodes |
 //!
 //! [`simulate`] combines them into a control plane and three nodes, with the mirrors and the
-//! scheduling loop of [`luthier::orchestrator`]. It submits jobs at random times and kills node
+//! scheduling loop of [`luthier::fleet::parts`]. It submits jobs at random times and kills node
 //! `n1` halfway, after which the other nodes take over its jobs. Everything runs in virtual time,
 //! and the same seed gives the same history:
 //!

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use ipnet::Ipv4Net;
-use luthier_net::{
+use luthier::net::{
     AttachKey, AttachRequest, AttachTarget, Attachment, Capabilities, Error, ErrorKind,
     NetworkPlugin, Result,
 };

@@ -1,9 +1,14 @@
 //! The orchestrator's objects, which are stored as JSON, and their mirrors.
 
-use luthier::orchestrator::{Host, Mirror, Workload};
-use luthier_env::Env;
-use luthier_sched::{NodeInfo, PodInfo, Resources};
-use luthier_store::Store;
+use luthier::{
+    env::Env,
+    fleet::{
+        Mirror,
+        parts::{Host, Workload},
+    },
+    sched::{NodeInfo, PodInfo, Resources},
+    store::Store,
+};
 use serde::{Deserialize, Serialize};
 
 const JOBS: &str = "jobs/";

@@ -2,12 +2,14 @@
 
 use async_trait::async_trait;
 use futures::{future::BoxFuture, stream::BoxStream};
-use luthier_env::{Cancel, Env, MonotonicTime, Task, WallTime};
-use luthier_runtime::{
-    Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats, ContainerStatus,
-    Error, ErrorKind, ExecOutput, Exit, Hint, HintBroadcaster, NetworkOwner, PodStats, PodStatus,
-    Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId, SandboxNetwork, SandboxStatus,
-    Session, State, StreamRequest,
+use luthier::{
+    env::{Cancel, Env, MonotonicTime, Task, WallTime},
+    runtime::{
+        Capabilities, ContainerConfig, ContainerId, ContainerRuntime, ContainerStats,
+        ContainerStatus, Error, ErrorKind, ExecOutput, Exit, Hint, HintBroadcaster, NetworkOwner,
+        PodStats, PodStatus, Result, RuntimeStatus, Sandbox, SandboxConfig, SandboxId,
+        SandboxNetwork, SandboxStatus, Session, State, StreamRequest,
+    },
 };
 use std::{
     collections::BTreeMap,

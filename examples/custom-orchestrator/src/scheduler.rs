@@ -1,6 +1,6 @@
 //! A minimal [`Scheduler`].
 
-use luthier_sched::{
+use luthier::sched::{
     Decision, Explanation, NodeId, PodInfo, Reason, Rejection, Resolution, ResourceColumns,
     Scheduler, Snapshot, Verdict,
 };

@@ -5,10 +5,12 @@ use crate::{
     SimpleNetwork, SimpleStore, agent::JOB_IMAGE, records::NODES,
 };
 use futures::{FutureExt, future::BoxFuture};
-use luthier::orchestrator::{Mirror, SchedulingLoop};
-use luthier_core::{Options, Runner};
-use luthier_env::{Cancel, Env};
-use luthier_store::Store;
+use luthier::{
+    core::{Options, Runner},
+    env::{Cancel, Env},
+    fleet::{Mirror, parts::SchedulingLoop},
+    store::Store,
+};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The virtual time allowed for all jobs to start on the surviving nodes.

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
-use luthier_store::{
+use luthier::store::{
     Changes, Compare, CompareOp, CompareTarget, Error, ErrorKind, Event, KeyRange, KeyValue,
     LeaseId, Op, OpResponse, Put, RangeRequest, RangeResponse, Result, Revision, Store,
     StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,

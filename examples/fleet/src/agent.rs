@@ -1,16 +1,19 @@
 //! An agent that runs OCI containers on the fleet's network, with or without root.
 
 use crate::{Access, Result, app::App};
-use luthier_containers::credentials::Credentials;
-use luthier_env::Env;
-use luthier_orchestrator::fleet::{Agent, AgentNetwork, Containers, LogSettings, Machine};
-use luthier_rootless::Namespaces;
-use luthier_runtime::ProcessOptions;
-use luthier_sched::Resources;
+use luthier::fleet::{
+    Agent, Env, Machine, Resources,
+    containers::{
+        Containers, Credentials, LogSettings,
+        oci::{self, ProcessOptions},
+    },
+    network::AgentNetwork,
+    rootless::{self, Namespaces},
+};
 use std::path::{Path, PathBuf};
 
 pub(crate) async fn run(env: &Env, directory: &Path, name: &str, access: Access) -> Result {
-    let runtime = luthier_runtime_oci::open(env.clone(), runtime_options(directory, name)).await?;
+    let runtime = oci::open(env.clone(), runtime_options(directory, name)).await?;
     let network = AgentNetwork::new(directory.join("network"));
     let logins = Credentials::new(env).with_docker_config([directory.join("docker/config.json")]);
     let driver = Containers::new(runtime)
@@ -28,7 +31,7 @@ pub(crate) async fn run(env: &Env, directory: &Path, name: &str, access: Access)
 
 /// Removes all that outlives an agent's process.
 pub(crate) async fn purge(env: &Env, directory: &Path, name: &str) -> Result {
-    luthier_runtime_oci::purge(env, &runtime_options(directory, name)).await?;
+    oci::purge(env, &runtime_options(directory, name)).await?;
     let network = AgentNetwork::new(directory.join("network"));
     network.purge(env).await?;
     Ok(Namespaces::current().map_or(Ok(()), Namespaces::destroy)?)
@@ -36,7 +39,7 @@ pub(crate) async fn purge(env: &Env, directory: &Path, name: &str) -> Result {
 
 /// Enters the namespaces in which an ordinary user can run containers. Root needs none.
 pub(crate) fn enter_namespaces(directory: &Path, name: &str) -> Result {
-    if !luthier_rootless::is_machine_root() {
+    if !rootless::is_machine_root() {
         let run_dir = run_dir(directory, name);
         std::fs::create_dir_all(&run_dir)?;
         Namespaces::enter(&directory.join("namespaces"), &run_dir)?;
@@ -44,10 +47,9 @@ pub(crate) fn enter_namespaces(directory: &Path, name: &str) -> Result {
     Ok(())
 }
 
-fn runtime_options(directory: &Path, name: &str) -> luthier_runtime_oci::Options {
+fn runtime_options(directory: &Path, name: &str) -> oci::Options {
     let process = ProcessOptions::new(run_dir(directory, name)).with_pod_network(true);
-    luthier_runtime_oci::Options::new(directory.join("images"), process)
-        .with_registries(Default::default())
+    oci::Options::new(directory.join("images"), process).with_registries(Default::default())
 }
 
 /// The name of the run directory is also that of a cgroup, so each agent has another.

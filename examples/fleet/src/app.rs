@@ -1,8 +1,12 @@
 //! The fleet's unit of work.
 
-use luthier_orchestrator::fleet::{ContainerSpec, Spec};
-use luthier_runtime::{ContainerConfig, PortMapping, SandboxConfig};
-use luthier_sched::{NodeSelector, PodInfo, Resources};
+use luthier::{
+    fleet::{
+        NodeSelector, PodInfo, Resources, Spec,
+        containers::{ContainerConfig, ContainerSpec, SandboxConfig},
+    },
+    runtime::PortMapping,
+};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize, clap::Args)]

@@ -13,8 +13,7 @@ mod server;
 
 use app::App;
 use clap::{Parser, Subcommand};
-use luthier_env::{Env, error_chain};
-use luthier_orchestrator::fleet::{Client, Machine};
+use luthier::fleet::{Client, Env, Machine, error_chain};
 use std::{
     path::{Path, PathBuf},
     process::ExitCode,
@@ -71,9 +70,7 @@ struct Access {
 
 fn main() -> ExitCode {
     // This program is started again for the processes that outlive an agent.
-    luthier_net_node::run_if_asked();
-    luthier_rootless::run_if_asked();
-    luthier_runtime_oci::run_if_asked();
+    luthier::fleet::containers::run_if_asked();
 
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)

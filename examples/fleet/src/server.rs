@@ -1,7 +1,7 @@
 //! A server, which stores the containers' descriptions and chooses their agents.
 
 use crate::{Result, app::App};
-use luthier_orchestrator::fleet::{Machine, NetworkSettings, Role, Server};
+use luthier::fleet::{Machine, Role, Server, network::NetworkSettings};
 use std::time::Duration;
 
 #[derive(clap::Args)]

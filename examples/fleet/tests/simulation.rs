@@ -5,15 +5,17 @@
 mod app;
 
 use app::App;
-use luthier_env::{Env, Rng};
-use luthier_lab::few_or_all;
-use luthier_net::MemoryIpam;
-use luthier_orchestrator::fleet::{
-    Agent, Client, Containers, Machine, Result, Role, Server, SimulatedMachines, State, Work,
+use luthier::{
+    env::Rng,
+    fleet::{
+        Agent, Client, Env, Machine, Resources, Result, Role, Server, State, Work,
+        containers::Containers,
+        testing::{Sim, SimulatedMachines},
+    },
+    net::MemoryIpam,
+    runtime::{ContainerRuntime, NetworkOwner, Simulated},
 };
-use luthier_runtime::{ContainerRuntime, NetworkOwner, Simulated};
-use luthier_sched::Resources;
-use luthier_sim::Sim;
+use luthier_lab::few_or_all;
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
@@ -44,7 +46,7 @@ struct Host {
     env: Env,
     /// These two outlive a crash of the program, but not a power cut.
     runtime: Simulated,
-    network: Arc<luthier_net::Simulated>,
+    network: Arc<luthier::net::Simulated>,
 }
 
 impl World {
@@ -55,7 +57,7 @@ impl World {
         let host = Host {
             token,
             runtime: Simulated::new(env.clone()).with_network(NetworkOwner::Agent),
-            network: Arc::new(luthier_net::Simulated::new(Arc::new(ipam))),
+            network: Arc::new(luthier::net::Simulated::new(Arc::new(ipam))),
             env,
         };
         self.hosts.insert(name, host);
@@ -237,7 +239,7 @@ async fn history(sim: Sim) -> String {
 
 fn simulate(seed: u64) -> String {
     let limit = Duration::from_secs(600);
-    let simulation = luthier_sim::Simulation::new(seed).with_time_limit(limit);
+    let simulation = luthier::fleet::testing::SimBuilder::new(seed).with_time_limit(limit);
     simulation.run(history)
 }
 

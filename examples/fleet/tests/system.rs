@@ -9,10 +9,8 @@ mod network;
 mod running;
 
 use app::App;
-use luthier_env::Env;
+use luthier::fleet::{Client, Env, Machine, State, Work, containers::oci::ProcessOptions};
 use luthier_lab::{Daemon, Image, Network, output, require};
-use luthier_orchestrator::fleet::{Client, Machine, State, Work};
-use luthier_runtime::ProcessOptions;
 use std::{
     fs,
     net::{SocketAddr, TcpStream},

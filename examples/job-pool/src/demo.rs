@@ -1,9 +1,8 @@
 //! The demonstration: running and waiting jobs survive the death of the leader.
 
 use crate::{Result, local_pool::LocalPool, output};
-use luthier_env::Env;
+use luthier::fleet::{Env, State};
 use luthier_example_job_pool::Job;
-use luthier_orchestrator::fleet::State;
 use std::io::{self, Write};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -27,7 +26,7 @@ pub(crate) async fn run(env: &Env) -> Result {
     let mut hangup = signal(SignalKind::hangup())?;
 
     let mut pool = LocalPool::new()?;
-    let result = luthier_env::select! {
+    let result = luthier::env::select! {
         _ = interrupt.recv() => Err("interrupted".into()),
         _ = terminate.recv() => Err("terminated".into()),
         _ = hangup.recv() => Err("the terminal was closed".into()),

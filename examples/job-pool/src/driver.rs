@@ -14,8 +14,10 @@ use futures::{
     stream::{self, BoxStream},
 };
 use logs::Logs;
-use luthier_env::{Cancel, Env, lock};
-use luthier_orchestrator::fleet::{Driver, DriverError, State, Stream};
+use luthier::{
+    env::Cancel,
+    fleet::{Driver, DriverError, Env, State, Stream, files},
+};
 use nix::{errno::Errno, sys::stat::Mode, unistd::mkfifo};
 use serde_json::Value;
 use std::{
@@ -23,9 +25,12 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
 };
 use tokio::{io::Interest, net::unix::pipe, process::Command, sync::Notify};
+
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The [`Driver`] for jobs. They run as the agent's user, without isolation.
 #[derive(Debug)]
@@ -62,7 +67,7 @@ impl Processes {
         };
 
         fs::create_dir_all(&driver.runs_dir)?;
-        for id in luthier_fstree::names(&driver.runs_dir)? {
+        for id in files::names(&driver.runs_dir)? {
             let id = id.to_string_lossy();
             driver.track(&id, connect(&driver.run_dir(&id))?);
         }
@@ -102,13 +107,14 @@ impl Processes {
     /// Lists a new or an adopted run, and reads its outcome once its supervisor has exited.
     fn track(&self, id: &str, control: Option<pipe::Sender>) {
         let run = Arc::new(Run::default());
-        lock(&self.runs).insert(id.to_owned(), run.clone());
+        self.runs().insert(id.to_owned(), run.clone());
 
         let directory = self.run_dir(id);
         let changed = self.changed.clone();
+        let env = self.env.clone();
         let watch = async move {
             if let Some(control) = control {
-                wait_for_exit(&control, &run.stop).await;
+                wait_for_exit(&env, &directory, &control, &run.stop).await;
             }
             let outcome = directory.read_outcome().unwrap_or_else(|error| {
                 Outcome::failure(format!(
@@ -122,8 +128,12 @@ impl Processes {
         self.env.spawn(format!("run {id}"), watch).detach();
     }
 
+    fn runs(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Run>>> {
+        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn run(&self, id: &str) -> Option<Arc<Run>> {
-        lock(&self.runs).get(id).cloned()
+        self.runs().get(id).cloned()
     }
 
     fn run_dir(&self, id: &str) -> RunDir {
@@ -145,7 +155,7 @@ impl Driver<Job> for Processes {
                 Ok(())
             }
             Err(error) => {
-                luthier_fstree::remove(self.run_dir(id).0)?;
+                files::remove(self.run_dir(id).0)?;
                 Err(format!("cannot start a supervisor: {error}").into())
             }
         }
@@ -163,10 +173,10 @@ impl Driver<Job> for Processes {
         let logs = self.logs.clone();
         let remove = move || {
             logs.prune(|id| runs_dir.join(id).exists())?;
-            luthier_fstree::remove(directory.0)
+            files::remove(directory.0)
         };
         self.env.blocking(remove).await??;
-        lock(&self.runs).remove(id);
+        self.runs().remove(id);
         Ok(())
     }
 
@@ -175,7 +185,7 @@ impl Driver<Job> for Processes {
             Some(outcome) => State::Exited(outcome.code),
             None => State::Running(vec![]),
         };
-        let runs = lock(&self.runs);
+        let runs = self.runs();
         Ok(runs
             .iter()
             .map(|(id, run)| (id.clone(), state_of(run)))
@@ -225,16 +235,22 @@ fn connect(directory: &RunDir) -> io::Result<Option<pipe::Sender>> {
 }
 
 /// Waits until the supervisor has exited, and passes `stop` on to it.
-async fn wait_for_exit(control: &pipe::Sender, stop: &Cancel) {
+async fn wait_for_exit(env: &Env, directory: &RunDir, control: &pipe::Sender, stop: &Cancel) {
     let pass_on = async {
         stop.cancelled().await;
         // This fails only if the supervisor has just exited.
         let _ = nix::unistd::write(control, b"x");
         std::future::pending::<()>().await;
     };
-    luthier_env::select! {
-        // A FIFO signals an error to its writers when its last reader is gone.
+    let has_no_reader = async {
+        while !matches!(connect(directory), Ok(None)) {
+            env.sleep(EXIT_CHECK_INTERVAL).await;
+        }
+    };
+    luthier::env::select! {
+        // Linux signals an error to a FIFO's writers when its last reader is gone.
         _ = control.ready(Interest::ERROR) => {}
+        () = has_no_reader, if cfg!(not(target_os = "linux")) => {}
         () = pass_on => {}
     }
 }

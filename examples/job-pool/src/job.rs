@@ -1,7 +1,6 @@
 //! The fleet's unit of work, with the pool's policy for it.
 
-use luthier_orchestrator::fleet::{Policy, Restart, Spec};
-use luthier_sched::{PodInfo, Resources};
+use luthier::fleet::{PodInfo, Policy, Resources, Restart, Spec};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

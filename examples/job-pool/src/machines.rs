@@ -2,8 +2,8 @@
 //! removals succeed without one, and a typo must not pass for a revocation.
 
 use crate::Result;
+use luthier::fleet::{AgentStatus, Client};
 use luthier_example_job_pool::Job;
-use luthier_orchestrator::fleet::{AgentStatus, Client};
 
 pub(crate) async fn release(client: &Client<Job>, name: &str) -> Result {
     let agent = find_agent(client, name).await?;

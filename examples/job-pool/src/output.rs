@@ -1,8 +1,8 @@
 //! Prints jobs, their logs and their results, and the machines.
 
 use crate::Result;
+use luthier::fleet::{Client, ErrorKind, State, Stream, Work};
 use luthier_example_job_pool::{Job, LogRequest};
-use luthier_orchestrator::fleet::{Client, ErrorKind, State, Stream, Work};
 use std::{
     io::{self, Write},
     process::ExitCode,

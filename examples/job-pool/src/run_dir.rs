@@ -35,7 +35,7 @@ impl RunDir {
     }
 
     pub(crate) fn write_outcome(&self, outcome: &Outcome) -> io::Result<()> {
-        luthier_env::replace_file(&self.outcome(), &serde_json::to_vec(outcome)?)
+        luthier::env::replace_file(&self.outcome(), &serde_json::to_vec(outcome)?)
     }
 
     pub(crate) fn read_outcome(&self) -> io::Result<Outcome> {

@@ -3,7 +3,7 @@
 //! Only a parent learns an exit code. If that were the agent, its restart would lose the code.
 
 use crate::run_dir::{Outcome, RunDir};
-use luthier_env::Env;
+use luthier::fleet::{Env, files};
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::Pid,
@@ -91,7 +91,7 @@ async fn wait_or_stop(
     mut control: Receiver,
 ) -> io::Result<ExitStatus> {
     // A signal fails if the group is empty by now, and `wait` keeps its result.
-    luthier_env::select! {
+    luthier::env::select! {
         _ = child.wait() => {}
         _ = control.read_u8() => {
             let _ = killpg(group, Signal::SIGTERM);
@@ -131,7 +131,7 @@ fn outcome_of(status: ExitStatus, directory: &RunDir) -> Outcome {
 }
 
 fn read_result(directory: &RunDir) -> io::Result<String> {
-    let file = luthier_fstree::open_regular(&directory.result())?;
+    let file = files::open_regular(&directory.result())?;
     if file.metadata()?.len() > MAX_RESULT_BYTES {
         return Err(io::Error::other(format!(
             "it has more than {MAX_RESULT_BYTES} bytes"

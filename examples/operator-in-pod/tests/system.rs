@@ -1,6 +1,9 @@
 //! Runs the operator and nginx in real pods, without root, a daemon or a Dockerfile.
 
-use luthier::testing::{ProgramImage, Result, TestCluster};
+use luthier::{
+    operator::testing::{Result, TestCluster},
+    testing::ProgramImage,
+};
 
 luthier::testing::enable_containers!();
 

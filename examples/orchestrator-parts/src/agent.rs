@@ -1,10 +1,12 @@
 //! A job, and the control loop that runs it on its host.
 
 use async_trait::async_trait;
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
-use luthier_orchestrator::{Mirror, Workload};
-use luthier_runtime::{ContainerConfig, ContainerRuntime, SandboxConfig, Simulated};
-use luthier_sched::{PodInfo, Resources};
+use luthier::{
+    core::{ControlLoop, Ctx, Next, Sources},
+    fleet::{Mirror, parts::Workload},
+    runtime::{ContainerConfig, ContainerRuntime, SandboxConfig, Simulated},
+    sched::{PodInfo, Resources},
+};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -45,9 +47,9 @@ pub(crate) struct Agent {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgentError {
     #[error(transparent)]
-    Runtime(#[from] luthier_runtime::Error),
+    Runtime(#[from] luthier::runtime::Error),
     #[error(transparent)]
-    Store(#[from] luthier_store::Error),
+    Store(#[from] luthier::store::Error),
 }
 
 #[async_trait]

@@ -10,13 +10,18 @@
 mod agent;
 
 use agent::{Agent, Job};
-use luthier_core::{Options, Runner, lead};
-use luthier_env::{Cancel, Env};
-use luthier_orchestrator::{Host, LeasedKey, Mirror, SchedulingLoop, StoreElector, Workload};
-use luthier_runtime::{Program, Simulated};
-use luthier_sched::{NodeInfo, Resources, plugins};
-use luthier_sim::Sim;
-use luthier_store::{MemoryStore, Result, Store, StoreExt};
+use luthier::{
+    core::{Options, Runner, lead},
+    env::{Cancel, Env},
+    fleet::{
+        Mirror,
+        parts::{Host, LeasedKey, SchedulingLoop, StoreElector, Workload},
+        testing::Sim,
+    },
+    runtime::{Program, Simulated},
+    sched::{NodeInfo, Resources, plugins},
+    store::{MemoryStore, Result, Store, StoreExt},
+};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -38,7 +43,7 @@ impl Host for Capacity {
 fn main() -> Result<()> {
     for seed in 1..=5 {
         println!("seed {seed}");
-        luthier_sim::run(seed, scenario)?;
+        luthier::fleet::testing::run(seed, scenario)?;
     }
     Ok(())
 }

@@ -12,10 +12,8 @@
 
 use kube::{CustomResource, CustomResourceExt, ResourceExt};
 use luthier::{
-    Builder, ControlPlane,
-    core::Next,
-    env::Env,
-    kube::{Controller, ReconcileResult, Writer, install_crds, time},
+    cluster::{Builder, ControlPlane, Env},
+    operator::{Controller, Next, ReconcileResult, Writer, install_crds, time},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

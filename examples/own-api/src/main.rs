@@ -1,6 +1,6 @@
 //! Serves the API on a loopback port until SIGTERM or Ctrl-C, and writes a kubeconfig for it.
 
-use luthier::{ControlPlane, env::Env};
+use luthier::cluster::{ControlPlane, Env, shutdown_signal};
 use std::error::Error;
 
 #[tokio::main]
@@ -12,7 +12,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         .with_kubeconfig("own-api-data/kubeconfig");
     let api = luthier_example_own_api::start(&env, builder).await?;
     println!("serving; run: export KUBECONFIG=own-api-data/kubeconfig");
-    luthier::kube::shutdown_signal().await?;
+    shutdown_signal().await?;
     api.stop().await;
     Ok(())
 }

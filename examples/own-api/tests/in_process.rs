@@ -5,7 +5,7 @@ use kube::{
     Api, Config,
     api::{ListParams, PostParams},
 };
-use luthier::{ControlPlane, env::Env, sim};
+use luthier::cluster::{ControlPlane, Env, testing};
 use luthier_example_own_api::{Reminder, ReminderSpec, start};
 use std::{error::Error, time::Duration};
 
@@ -13,7 +13,7 @@ type TestResult = Result<(), Box<dyn Error + Send + Sync>>;
 
 #[test]
 fn reminder_fires_when_due_and_not_before() -> TestResult {
-    sim::run(1, async |simulation| {
+    testing::run(1, async |simulation| {
         let env = simulation.env;
         let api = start(&env, ControlPlane::builder(env.clone())).await?;
         let reminders = Api::<Reminder>::all(api.admin());
@@ -41,7 +41,7 @@ fn reminder_fires_when_due_and_not_before() -> TestResult {
 
 #[test]
 fn reminder_with_zero_seconds_is_rejected() -> TestResult {
-    sim::run(1, async |simulation| {
+    testing::run(1, async |simulation| {
         let env = simulation.env;
         let api = start(&env, ControlPlane::builder(env.clone())).await?;
         let spec = ReminderSpec {
@@ -65,10 +65,13 @@ async fn api_on_a_port_serves_reminders_and_no_pods() -> TestResult {
     let env = Env::real();
     let builder = ControlPlane::builder(env.clone()).listen("127.0.0.1:0");
     let api = start(&env, builder).await?;
-    let kubeconfig = luthier::parse_kubeconfig(api.kubeconfig().ok_or("no kubeconfig")?)?;
+    let kubeconfig = luthier::cluster::parse_kubeconfig(api.kubeconfig().ok_or("no kubeconfig")?)?;
     let mut config = Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
     config.proxy_url = None; // kube takes one from the environment
-    let (client, all) = (luthier::connect(&env, config)?, ListParams::default());
+    let (client, all) = (
+        luthier::cluster::connect(&env, config)?,
+        ListParams::default(),
+    );
     let reminders = Api::<Reminder>::all(client.clone()).list(&all).await?;
     assert!(reminders.items.is_empty());
     let pods = Api::<Pod>::all(client).list(&all).await;

@@ -6,12 +6,15 @@ use crate::{
     Access, Result, read_text,
     replica::{HOST_LABEL, Replica},
 };
-use luthier_containers::credentials::Credentials;
-use luthier_env::Env;
-use luthier_orchestrator::fleet::{Agent, AgentNetwork, Containers, LogSettings, Machine};
-use luthier_rootless::Namespaces;
-use luthier_runtime::ProcessOptions;
-use luthier_sched::Resources;
+use luthier::fleet::{
+    Agent, Env, Machine, Resources,
+    containers::{
+        Containers, Credentials, LogSettings,
+        oci::{self, ProcessOptions},
+    },
+    network::AgentNetwork,
+    rootless::{self, Namespaces},
+};
 use std::{path::PathBuf, time::Duration};
 
 /// The time for which a deleted replica goes on serving. It covers the 5 s for which a resolver may
@@ -51,7 +54,7 @@ pub(crate) async fn run(env: &Env, options: Options) -> Result {
 
     // `docker --config DATA_DIR/docker login` writes this file.
     let logins = host.data_dir.join("docker/config.json");
-    let runtime = luthier_runtime_oci::open(env.clone(), host.runtime_options()).await?;
+    let runtime = oci::open(env.clone(), host.runtime_options()).await?;
     let driver = Containers::new(runtime)
         .with_fleet_network(&network)
         .with_credentials(Credentials::new(env).with_docker_config([logins]))
@@ -72,7 +75,7 @@ pub(crate) async fn run(env: &Env, options: Options) -> Result {
 impl Host {
     /// Enters the namespaces in which an ordinary user can run containers. Root needs none.
     pub(crate) fn enter_namespaces(&self) -> Result {
-        if !luthier_rootless::is_machine_root() {
+        if !rootless::is_machine_root() {
             std::fs::create_dir_all(self.run_dir())?;
             Namespaces::enter(&self.data_dir.join("namespaces"), &self.run_dir())?;
         }
@@ -81,7 +84,7 @@ impl Host {
 
     /// Removes all that outlives an agent's process.
     pub(crate) async fn purge(&self, env: &Env) -> Result {
-        luthier_runtime_oci::purge(env, &self.runtime_options()).await?;
+        oci::purge(env, &self.runtime_options()).await?;
         self.network().purge(env).await?;
         if let Some(namespaces) = Namespaces::current() {
             namespaces.destroy()?;
@@ -93,10 +96,9 @@ impl Host {
         AgentNetwork::new(self.data_dir.join("network"))
     }
 
-    fn runtime_options(&self) -> luthier_runtime_oci::Options {
+    fn runtime_options(&self) -> oci::Options {
         let process = ProcessOptions::new(self.run_dir()).with_pod_network(true);
-        luthier_runtime_oci::Options::new(self.data_dir.join("images"), process)
-            .with_registries(Default::default())
+        oci::Options::new(self.data_dir.join("images"), process).with_registries(Default::default())
     }
 
     /// The name of the run directory is also that of a cgroup, so each agent has another.

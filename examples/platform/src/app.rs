@@ -1,6 +1,6 @@
 //! The file that describes an app. `web.yaml` is an example.
 
-use luthier_apimachinery::name::is_label;
+use luthier::fleet::yaml;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,7 +77,7 @@ pub(crate) enum InvalidApp {
     #[error(transparent)]
     Encoding(#[from] io::Error),
     #[error(transparent)]
-    Syntax(#[from] luthier_yaml::Error),
+    Syntax(#[from] yaml::Error),
     #[error("name: expected 1 to {MAX_NAME_BYTES} lowercase letters, digits and inner hyphens")]
     Name,
     #[error("replicas: expected at most {MAX_REPLICAS}")]
@@ -95,10 +95,10 @@ pub(crate) enum InvalidApp {
 impl App {
     /// Parses YAML or JSON, in UTF-8 or UTF-16.
     pub(crate) fn parse(file: &[u8]) -> Result<Self, InvalidApp> {
-        let text = luthier_env::decode_text(file)?;
-        let app: Self = luthier_yaml::from_str(&text)?;
+        let text = luthier::env::decode_text(file)?;
+        let app: Self = yaml::from_str(&text)?;
 
-        if !is_label(&app.name) || app.name.len() > MAX_NAME_BYTES {
+        if !is_valid_name(&app.name) {
             return Err(InvalidApp::Name);
         }
         if app.replicas > MAX_REPLICAS {
@@ -166,6 +166,15 @@ impl Default for Reservation {
             memory_mib: 64,
         }
     }
+}
+
+/// Returns whether a name can start those of works and services, which are DNS labels.
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    (1..=MAX_NAME_BYTES).contains(&name.len())
+        && name.chars().all(is_allowed)
+        && !name.starts_with('-')
+        && !name.ends_with('-')
 }
 
 #[cfg(test)]

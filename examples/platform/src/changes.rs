@@ -8,12 +8,10 @@ use crate::{
     replica::Replica,
 };
 use futures::StreamExt;
-use luthier_core::Cache;
-use luthier_orchestrator::{
-    Mirror, Record,
-    fleet::{Availability, Client, Work},
+use luthier::{
+    fleet::{Availability, Cache, Client, Mirror, Record, Work},
+    store::{Compare, CompareOp, CompareTarget, KeyRange, RangeRequest, Revision},
 };
-use luthier_store::{Compare, CompareOp, CompareTarget, KeyRange, RangeRequest, Revision};
 use std::sync::Arc;
 
 pub(crate) async fn apply(client: &Client<Replica>, app: App) -> Result {
@@ -173,7 +171,7 @@ async fn wait_until_none(
     replicas.ready().await?;
     let mut changes = replicas.subscribe().ready_chunks(1024);
     while replicas.list().iter().any(|replica| matches(replica)) {
-        luthier_env::select! {
+        luthier::env::select! {
             error = replicas.ended() => return Err(error.into()),
             _ = changes.next() => {}
         }

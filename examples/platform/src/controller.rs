@@ -10,16 +10,16 @@ use crate::{
     timers::Timers,
 };
 use async_trait::async_trait;
-use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
-use luthier_env::{error_chain, lock};
-use luthier_orchestrator::{
-    Mirror, Record,
-    fleet::{self, AgentStatus, Availability, Client, ErrorKind, Watch, Work},
+use luthier::{
+    fleet::{
+        self, AgentStatus, Availability, Cache, Client, ControlLoop, Ctx, ErrorKind, Mirror, Next,
+        Record, Sources, Watch, Work, error_chain,
+    },
+    store::StoreExt,
 };
-use luthier_store::StoreExt;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -38,7 +38,7 @@ pub(crate) enum ReconcileError {
     #[error(transparent)]
     Fleet(#[from] fleet::Error),
     #[error(transparent)]
-    Store(#[from] luthier_store::Error),
+    Store(#[from] luthier::store::Error),
 }
 
 struct Decision {
@@ -133,13 +133,17 @@ impl Controller {
         }
     }
 
+    fn timers(&self) -> MutexGuard<'_, BTreeMap<String, Timers>> {
+        self.timers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn decide(&self, seen: &Record<Deployment>, replicas: &[Arc<Work<Replica>>]) -> Decision {
         let release = &seen.current;
         let settings = &release.app.update;
         let wanted = release.replica();
 
         let now = self.client.env().now();
-        let mut timers = lock(&self.timers);
+        let mut timers = self.timers();
         let timers = timers.entry(seen.name().to_owned()).or_default();
         timers.record_readiness(now, replicas);
 
@@ -213,7 +217,7 @@ impl Controller {
         app: &str,
         replicas: &[Arc<Work<Replica>>],
     ) -> Result<(), ReconcileError> {
-        lock(&self.timers).remove(app);
+        self.timers().remove(app);
 
         // The mirror also lacks a deployment that this version of the program cannot decode.
         let stored = self

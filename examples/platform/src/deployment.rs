@@ -4,7 +4,7 @@
 //! the previous release, and a rollback is never rolled back.
 
 use crate::{app::App, replica::Replica};
-use luthier_orchestrator::{Mirror, fleet::Client};
+use luthier::fleet::{Client, Mirror};
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU16;
 

@@ -1,9 +1,13 @@
 //! The commands that look at apps and machines, and into containers.
 
 use crate::{Result, changes, replica::Replica};
-use luthier_containers::logs::LogOptions;
-use luthier_orchestrator::fleet::{Client, State, Work};
-use luthier_runtime::{Output, Session};
+use luthier::{
+    fleet::{
+        Client, State, Work,
+        containers::{LogOptions, Session},
+    },
+    runtime::Output,
+};
 use std::{
     io::{self, Write},
     process::ExitCode,

@@ -2,7 +2,7 @@
 //! removals succeed without one, and a typo must not pass for a revocation.
 
 use crate::{Result, replica::Replica};
-use luthier_orchestrator::fleet::{AgentStatus, Client};
+use luthier::fleet::{AgentStatus, Client};
 
 pub(crate) async fn release(client: &Client<Replica>, name: &str) -> Result {
     let agent = find_agent(client, name).await?;

@@ -23,8 +23,10 @@ mod timers;
 
 use app::App;
 use clap::Parser;
-use luthier_env::{Env, Term, decode_text, error_chain, set_term_texts};
-use luthier_orchestrator::fleet::{Availability, Client, Machine, terms};
+use luthier::{
+    env::{Term, decode_text, set_term_texts},
+    fleet::{Availability, Client, Env, Machine, error_chain, terms},
+};
 use replica::Replica;
 use std::{
     fs,
@@ -41,7 +43,7 @@ const TERM_TEXTS: &[(Term, &str)] = &[
     (terms::ADDRESS, "--address"),
     (terms::JOIN, "--join"),
     (
-        luthier_store_raft::terms::RECORD_ADDRESS,
+        terms::RECORD_ADDRESS,
         "with its old and its new --address, run `platform move-server FROM TO`",
     ),
 ];
@@ -133,9 +135,7 @@ struct Access {
 
 fn main() -> ExitCode {
     // This program is started again for the processes that outlive an agent.
-    luthier_net_node::run_if_asked();
-    luthier_rootless::run_if_asked();
-    luthier_runtime_oci::run_if_asked();
+    luthier::fleet::containers::run_if_asked();
 
     set_term_texts(TERM_TEXTS);
     tracing_subscriber::fmt()

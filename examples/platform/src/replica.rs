@@ -1,11 +1,11 @@
 //! The fleet's unit of work: one container of an app.
 
 use crate::app::Container;
-use luthier_containers::probes::{Check, Probe, ProbeType, Timing};
-use luthier_net::Protocol;
-use luthier_orchestrator::fleet::{ContainerSpec, Policy, Restart, Service, Spec};
-use luthier_runtime::ContainerConfig;
-use luthier_sched::{PodInfo, PodSelector, Resources};
+use luthier::fleet::{
+    PodInfo, PodSelector, Policy, Resources, Restart, Spec,
+    containers::{Check, ContainerConfig, ContainerSpec, Probe, ProbeType, Timing},
+    network::{Protocol, Service},
+};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -1,11 +1,15 @@
 //! A server: the fleet's, with a network and the platform's control loop.
 
 use crate::{Result, controller::Controller, read_text, replica::Replica};
-use luthier_env::{Env, replace_file};
-use luthier_orchestrator::fleet::{Machine, NetworkSettings, Role, Server};
-use luthier_pki::Credentials;
-use luthier_store::Store;
-use luthier_store_etcd::{ClientOptions, EtcdStore};
+use luthier::{
+    env::replace_file,
+    fleet::{
+        Env, Machine, Role, Server,
+        etcd::{self, ClientOptions, Credentials, EtcdStore},
+        network::NetworkSettings,
+    },
+    store::Store,
+};
 use std::{path::PathBuf, sync::Arc};
 
 const TOKEN_FILES: [(Role, &str); 3] = [
@@ -83,7 +87,7 @@ impl EtcdOptions {
                 Some((cert, key)) => Some(Credentials::new(read_text(&cert)?, read_text(&key)?)?),
                 None => None,
             };
-            let tls = luthier_pki::client_config(env, &read_text(&ca)?, identity.as_ref())?;
+            let tls = etcd::client_config(env, &read_text(&ca)?, identity.as_ref())?;
             options = options.with_tls(Arc::new(tls));
         }
         Ok(EtcdStore::connect(env, options).await?)

@@ -1,11 +1,16 @@
 //! The controller on simulated machines, under crashes, power cuts and partitions.
 
 use crate::{app::App, changes, controller::Controller, deployment::Phase, replica::Replica};
-use luthier_env::{Env, Rng};
+use luthier::{
+    env::Rng,
+    fleet::{
+        Client, Env, Machine, Resources, Work,
+        containers::{ContainerConfig, Containers},
+        testing::Simulation,
+    },
+    runtime::{NetworkOwner, Program, Simulated},
+};
 use luthier_lab::few_or_all;
-use luthier_orchestrator::fleet::{Client, Containers, Machine, Work, testing::Simulation};
-use luthier_runtime::{ContainerConfig, NetworkOwner, Program, Simulated};
-use luthier_sched::Resources;
 use std::time::Duration;
 
 const REPLICAS: usize = 3;

@@ -4,9 +4,7 @@
 //! server never counts against an update.
 
 use crate::replica::Replica;
-use luthier_env::MonotonicTime;
-use luthier_orchestrator::fleet::Work;
-use luthier_store::Revision;
+use luthier::{env::MonotonicTime, fleet::Work, store::Revision};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 #[derive(Default)]

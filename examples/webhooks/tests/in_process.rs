@@ -1,6 +1,6 @@
 //! The operator and its webhooks in virtual time, without a socket or a certificate.
 
-use luthier::testing::TestCluster;
+use luthier::operator::testing::TestCluster;
 use luthier_example_webhooks::{run, timers, webhooks};
 
 fn timer(minutes: u32) -> String {

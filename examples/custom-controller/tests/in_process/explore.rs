@@ -1,7 +1,7 @@
 //! A search for bugs in both controllers, which must find none.
 
 use kube::api::Patch;
-use luthier::testing::{Builder, Explorer, Identity, TestCluster};
+use luthier::operator::testing::{Builder, Explorer, Identity, TestCluster};
 use luthier_example_controller::{WebApp, operator, plain};
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! The controller under API faults and a crash.
 
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
-use luthier::testing::{Identity, TestCluster, secs};
+use luthier::operator::testing::{Identity, TestCluster, secs};
 use luthier_example_controller::{WebApp, WebAppStatus, operator};
 
 #[test]

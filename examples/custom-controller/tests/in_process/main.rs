@@ -7,7 +7,7 @@ mod faults;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
-use luthier::testing::{Identity, Result, TestCluster, is_pod_ready};
+use luthier::operator::testing::{Identity, Result, TestCluster, is_pod_ready};
 use luthier_example_controller::{WebApp, WebAppStatus, operator, plain};
 use serde_json::json;
 

@@ -5,16 +5,18 @@
 
 use async_trait::async_trait;
 use futures::{FutureExt, future::BoxFuture};
-use luthier_env::{
-    Cancel, Env,
-    contract::{Report, Status},
+use luthier::{
+    env::{
+        Cancel, Env,
+        contract::{Report, Status},
+    },
+    net::{AttachTarget, NetworkPlugin, testing::attach},
+    runtime::{ContainerConfig, ContainerRuntime, testing::Script},
+    store::Store,
 };
 use luthier_example_custom_orchestrator::{
     FutureRuntime, LeastPodsScheduler, Program, SimpleNetwork, SimpleStore,
 };
-use luthier_net::{AttachTarget, NetworkPlugin, testing::attach};
-use luthier_runtime::{ContainerConfig, ContainerRuntime, testing::Script};
-use luthier_store::Store;
 use std::{sync::Arc, time::Duration};
 
 #[derive(Debug)]
@@ -23,7 +25,7 @@ struct StoreFixture {
 }
 
 #[async_trait]
-impl luthier_store::testing::Fixture for StoreFixture {
+impl luthier::store::testing::Fixture for StoreFixture {
     async fn open(&self) -> Arc<dyn Store> {
         Arc::new(SimpleStore::default())
     }
@@ -36,7 +38,7 @@ impl luthier_store::testing::Fixture for StoreFixture {
 #[tokio::test(start_paused = true)]
 async fn simple_store_passes_the_store_contract() {
     let env = Env::simulated(1);
-    let report = luthier_store::testing::verify_strict(&StoreFixture { env }).await;
+    let report = luthier::store::testing::verify_strict(&StoreFixture { env }).await;
     check("Store", &report);
     assert!(
         passed_tests(&report).len() >= 25,
@@ -46,7 +48,7 @@ async fn simple_store_passes_the_store_contract() {
 
 #[test]
 fn least_pods_scheduler_passes_the_scheduler_contract() {
-    let report = luthier_sched::testing::verify_strict(&|| Box::new(LeastPodsScheduler));
+    let report = luthier::sched::testing::verify_strict(&|| Box::new(LeastPodsScheduler));
     check("Scheduler", &report);
 }
 
@@ -103,7 +105,7 @@ fn exit<const CODE: i32>(_: Env, _: Cancel) -> BoxFuture<'static, i32> {
 }
 
 #[async_trait]
-impl luthier_runtime::testing::Fixture for RuntimeFixture {
+impl luthier::runtime::testing::Fixture for RuntimeFixture {
     fn env(&self) -> &Env {
         &self.env
     }
@@ -123,10 +125,10 @@ impl luthier_runtime::testing::Fixture for RuntimeFixture {
 
 #[tokio::test(start_paused = true)]
 async fn future_runtime_passes_the_runtime_contract() {
-    let report = luthier_runtime::testing::verify_strict(|| Arc::new(RuntimeFixture::new())).await;
+    let report = luthier::runtime::testing::verify_strict(|| Arc::new(RuntimeFixture::new())).await;
     check("ContainerRuntime", &report);
     let passed = passed_tests(&report);
-    for case in luthier_runtime::testing::strict_test_cases() {
+    for case in luthier::runtime::testing::strict_test_cases() {
         let is_optional = case.level != "core";
         assert!(
             is_optional || passed.contains(&case.name),

@@ -2,10 +2,11 @@
 
 use super::{Fleet, SERVER, until};
 use crate::App;
-use luthier_env::Env;
+use luthier::{
+    fleet::{Env, Machine, Server},
+    store::{Put, Store, StoreExt, Txn},
+};
 use luthier_lab::Topology;
-use luthier_orchestrator::fleet::{Machine, Server};
-use luthier_store::{Put, Store, StoreExt, Txn};
 use std::{path::Path, time::Duration};
 
 const RANGES: [&str; 2] = ["10.88.1.0/24", "10.88.2.0/24"];

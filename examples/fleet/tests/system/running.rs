@@ -2,17 +2,17 @@
 
 use super::*;
 use futures::TryStreamExt;
-use luthier_containers::{
-    credentials::Credentials,
-    logs::{LogOptions, Rotation},
-    probes::{Check, Probe, ProbeType, Timing},
+use luthier::{
+    fleet::{
+        Agent, PodInfo, Resources, Role, Server, Spec,
+        containers::{
+            Check, ContainerConfig, ContainerSpec, Containers, Credentials, LogOptions,
+            LogSettings, Probe, ProbeType, Rotation, Timing, oci,
+        },
+    },
+    runtime::{Auth, Shim},
 };
 use luthier_lab::Registry;
-use luthier_orchestrator::fleet::{
-    Agent, ContainerSpec, Containers, LogSettings, Role, Server, Spec,
-};
-use luthier_runtime::{Auth, ContainerConfig, Shim};
-use luthier_sched::{PodInfo, Resources};
 use std::path::Path;
 
 const REGISTRY: &str = "127.0.0.1:5000";
@@ -143,7 +143,7 @@ fn script(text: &str, password: Option<&str>) -> Script {
 /// A server and an agent in this process, whose containers share the namespace of the switch.
 struct Embedded {
     _server: Server,
-    agent: luthier_env::Task<()>,
+    agent: luthier::env::Task<()>,
     driver: Containers,
     client: Client<Script>,
 }
@@ -156,11 +156,9 @@ impl Embedded {
             .with_shim(Shim::Path(
                 env!("CARGO_BIN_EXE_luthier-example-fleet").into(),
             ));
-        let options = luthier_runtime_oci::Options::new(directory.join("images"), process);
+        let options = oci::Options::new(directory.join("images"), process);
         let options = options.with_registries(Default::default());
-        let runtime = luthier_runtime_oci::open(env.clone(), options)
-            .await
-            .unwrap();
+        let runtime = oci::open(env.clone(), options).await.unwrap();
         let logs = LogSettings::new(directory.join("logs"))
             .with_rotation(Rotation::default().with_max_file_bytes(1000))
             .with_max_ended_runs(1);

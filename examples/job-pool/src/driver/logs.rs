@@ -1,22 +1,22 @@
 //! The logs of runs. They are apart from a run's directory, because they outlast it.
 
-use luthier_env::{Cancel, Env};
-use luthier_orchestrator::fleet::Stream;
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use luthier::{
+    env::Cancel,
+    fleet::{Env, Stream, files},
+};
 use serde::{Deserialize, Serialize};
 use std::{
     ffi::OsStr,
     fs::{self, File},
     io,
-    os::fd::AsFd,
-    path::{Path, PathBuf},
+    path::PathBuf,
+    time::Duration,
 };
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::unix::pipe::Receiver,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const MAX_ENDED_LOGS: usize = 100;
+/// A followed log is read at this interval, since no portable call reports a write to a file.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The request that a client passes to `Client::open` for a job's output.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,14 +42,14 @@ impl Logs {
 
     /// Returns the log so far, and with `until` also what is added before that is triggered.
     pub(super) fn stream(&self, env: &Env, id: &str, until: Option<Cancel>) -> io::Result<Stream> {
-        let path = self.0.join(id);
-        let mut log = tokio::fs::File::from_std(File::open(&path)?);
+        let mut log = tokio::fs::File::from_std(File::open(self.0.join(id))?);
         let (stream, mut client) = Stream::pair();
+        let task_env = env.clone();
 
         // After an error the stream is dropped without a shutdown, which the client sees as one.
         let send = async move {
             if let Some(until) = until {
-                follow(&path, &mut log, &mut client, until).await?;
+                follow(&task_env, &mut log, &mut client, until).await?;
             }
             tokio::io::copy(&mut log, &mut client).await?;
             client.shutdown().await
@@ -60,7 +60,7 @@ impl Logs {
 
     /// Removes the oldest logs of the runs that have ended.
     pub(super) fn prune(&self, is_in_use: impl Fn(&OsStr) -> bool) -> io::Result<()> {
-        let ids = luthier_fstree::names(&self.0)?.into_iter();
+        let ids = files::names(&self.0)?.into_iter();
         let mut ended = Vec::from_iter(ids.filter(|id| !is_in_use(id)).map(|id| self.0.join(id)));
 
         // The stop of another run may remove a file meanwhile, which then sorts first.
@@ -69,29 +69,23 @@ impl Logs {
             .iter()
             .rev()
             .skip(MAX_ENDED_LOGS)
-            .try_for_each(luthier_fstree::remove)
+            .try_for_each(files::remove)
     }
 }
 
 async fn follow(
-    path: &Path,
+    env: &Env,
     log: &mut tokio::fs::File,
     client: &mut Stream,
     until: Cancel,
 ) -> io::Result<()> {
-    let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
-    inotify.add_watch(path, AddWatchFlags::IN_MODIFY)?;
-    // Only the arrival of events matters, so they are read as bytes.
-    let mut events = Receiver::from_owned_fd_unchecked(inotify.as_fd().try_clone_to_owned()?)?;
-    let mut buffer = [0; 1024];
-
     loop {
         tokio::io::copy(log, client).await?;
-        luthier_env::select! {
+        luthier::env::select! {
             () = until.cancelled() => return Ok(()),
             // A client sends nothing, so it has left.
             _ = client.read_u8() => return Ok(()),
-            read = events.read(&mut buffer) => read?,
-        };
+            () = env.sleep(FOLLOW_INTERVAL) => {}
+        }
     }
 }

@@ -3,12 +3,11 @@
 use crate::{PROGRAM, processes_with};
 use async_trait::async_trait;
 use futures::StreamExt;
-use luthier_env::Env;
-use luthier_example_job_pool::{Job, Processes};
-use luthier_orchestrator::fleet::{
-    Driver, DriverError, State,
+use luthier::fleet::{
+    Driver, DriverError, Env, State,
     testing::{Fixture, verify},
 };
+use luthier_example_job_pool::{Job, Processes};
 use nix::{
     sys::{
         signal::{Signal, kill},

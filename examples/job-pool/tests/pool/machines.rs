@@ -1,7 +1,7 @@
 //! The commands for servers and agents.
 
 use crate::PROGRAM;
-use luthier_env::Env;
+use luthier::fleet::Env;
 use luthier_lab::{Daemon, output, wait};
 use std::{net::SocketAddr, process::Command, time::Duration};
 use tempfile::TempDir;

@@ -1,11 +1,13 @@
 //! A steady stream of HTTP requests, each on a new connection and without a retry.
 
-use luthier_env::{CancelOnDrop, lock};
 use std::{
     collections::BTreeMap,
     io::{self, Write},
     net::{SocketAddr, TcpStream},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        mpsc::{self, TryRecvError},
+    },
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -15,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Load {
     report: Arc<Mutex<Report>>,
-    stop: CancelOnDrop,
+    /// The thread ends when this is dropped.
+    stop: mpsc::Sender<()>,
     thread: JoinHandle<()>,
 }
 
@@ -30,14 +33,14 @@ pub(crate) struct Report {
 impl Load {
     pub(crate) fn start(ports: Vec<SocketAddr>) -> Self {
         let report = Arc::<Mutex<Report>>::default();
-        let stop = CancelOnDrop::default();
+        let (stop, stopped) = mpsc::channel();
 
         let shared = report.clone();
-        let stopped = stop.0.clone();
+        let is_wanted = move || stopped.try_recv() == Err(TryRecvError::Empty);
         let thread = thread::spawn(move || {
-            for port in ports.iter().cycle().take_while(|_| !stopped.is_cancelled()) {
+            for port in ports.iter().cycle().take_while(|_| is_wanted()) {
                 let response = get(*port);
-                lock(&shared).record(*port, response);
+                shared.lock().unwrap().record(*port, response);
                 thread::sleep(PAUSE);
             }
         });
@@ -50,13 +53,13 @@ impl Load {
 
     /// Names the stage to which further failures belong.
     pub(crate) fn during(&self, stage: &'static str) {
-        lock(&self.report).stage = stage;
+        self.report.lock().unwrap().stage = stage;
     }
 
     pub(crate) fn finish_after(self, requests: usize) -> Report {
         // This needs no deadline, since each request has one.
         let is_done = || {
-            let report = lock(&self.report);
+            let report = self.report.lock().unwrap();
             report.answers.values().sum::<usize>() >= requests || !report.failures.is_empty()
         };
         while !is_done() {
@@ -65,7 +68,7 @@ impl Load {
 
         drop(self.stop);
         self.thread.join().unwrap();
-        lock(&self.report).clone()
+        self.report.lock().unwrap().clone()
     }
 }
 

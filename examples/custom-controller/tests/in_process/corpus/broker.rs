@@ -10,7 +10,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{ResourceExt, api::DynamicObject};
-use luthier::testing::Result;
+use luthier::operator::testing::Result;
 use serde_json::json;
 use std::sync::Arc;
 

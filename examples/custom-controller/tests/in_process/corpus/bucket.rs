@@ -7,7 +7,7 @@ use super::scenario::{Ending, Subject};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{DynamicObject, Patch};
 use kube::{ResourceExt, runtime::controller::Action};
-use luthier::testing::Result;
+use luthier::operator::testing::Result;
 use serde_json::json;
 use std::sync::Arc;
 

@@ -5,7 +5,7 @@ use super::context::{App, Context, child, is_terminating, resource};
 use super::scenario::Subject;
 use k8s_openapi::api::{apps::v1::Deployment, core::v1::Service};
 use kube::{Api, ResourceExt, api::DynamicObject, runtime::controller::Action};
-use luthier::testing::Result;
+use luthier::operator::testing::Result;
 use serde_json::{Value, json};
 use std::sync::Arc;
 

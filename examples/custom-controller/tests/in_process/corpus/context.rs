@@ -8,8 +8,10 @@ use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patc
 use kube::api::{PatchParams, Preconditions};
 use kube::runtime::{Controller, controller::Action, watcher};
 use kube::{Api, Client, Resource, ResourceExt};
-use luthier::env::Env;
-use luthier::testing::{Result, secs};
+use luthier::operator::{
+    Env,
+    testing::{Result, secs},
+};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io;

@@ -5,7 +5,7 @@ use super::context::{App, Context, apply, child, delete, is_terminating, resourc
 use super::scenario::Subject;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{ResourceExt, runtime::controller::Action};
-use luthier::testing::{Result, secs};
+use luthier::operator::testing::{Result, secs};
 use serde_json::json;
 use std::sync::Arc;
 

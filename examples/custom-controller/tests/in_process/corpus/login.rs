@@ -5,7 +5,7 @@ use super::context::{App, Context, apply, child, is_terminating, resource};
 use super::scenario::Subject;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{ResourceExt, runtime::controller::Action};
-use luthier::testing::Result;
+use luthier::operator::testing::Result;
 use serde_json::json;
 use std::sync::Arc;
 

@@ -3,8 +3,7 @@
 use super::context::{App, Context, app_resource};
 use super::scenario::Subject;
 use k8s_openapi::api::core::v1::ConfigMap;
-use luthier::core::Next;
-use luthier::kube::{Controller, ObjectKey, Operator, Parts, ReconcileResult, Writer};
+use luthier::operator::{Controller, Next, ObjectKey, Operator, Parts, ReconcileResult, Writer};
 use serde_json::json;
 use std::sync::Arc;
 

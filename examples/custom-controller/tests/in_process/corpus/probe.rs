@@ -5,7 +5,7 @@ use super::context::{App, Context};
 use super::scenario::Subject;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
-use luthier::testing::{Result, secs};
+use luthier::operator::testing::{Result, secs};
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 

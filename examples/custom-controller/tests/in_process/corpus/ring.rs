@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{ResourceExt, api::DynamicObject};
-use luthier::testing::{Result, TestCluster, secs};
+use luthier::operator::testing::{Result, TestCluster, secs};
 use serde_json::json;
 use std::sync::Arc;
 

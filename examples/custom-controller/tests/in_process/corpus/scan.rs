@@ -5,7 +5,7 @@ use super::context::{App, Context, child, delete, is_terminating, owns, resource
 use super::scenario::Subject;
 use k8s_openapi::api::batch::v1::Job;
 use kube::{ResourceExt, runtime::controller::Action};
-use luthier::testing::Result;
+use luthier::operator::testing::Result;
 use serde_json::json;
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@ use super::bug::Bug;
 use super::context::{App, Cloud, Context, app_resource};
 use futures::future::BoxFuture;
 use kube::api::{Api, Patch};
-use luthier::testing::{Builder, Explorer, Identity, Result, TestCluster};
+use luthier::operator::testing::{Builder, Explorer, Identity, Result, TestCluster};
 use serde_json::{Value, json};
 
 const API_VERSION: &str = "example.luthier.dev/v1";

@@ -5,7 +5,7 @@ use super::context::{App, Context, apply, child, delete, is_terminating, owns};
 use super::scenario::Subject;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
-use luthier::testing::secs;
+use luthier::operator::testing::secs;
 use serde_json::json;
 
 pub(super) const SUBJECT: Subject = Subject {
