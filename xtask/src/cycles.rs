@@ -3,7 +3,7 @@
 //! An import is any path that starts with `crate` or `super`. A name that the crate root re-exports
 //! counts for the module that defines it. Test-only code and re-exports from `compat` do not count.
 
-mod source;
+pub(crate) mod source;
 
 use source::{Source, Use};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

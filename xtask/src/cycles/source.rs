@@ -130,7 +130,7 @@ fn resolve(module: &[String], path: &[&str]) -> Vec<String> {
 }
 
 /// Expands `a::{b, c as d}` into paths with the names that they bind. Returns the tokens after it.
-fn use_tree<'t, 'a>(
+pub(crate) fn use_tree<'t, 'a>(
     mut rest: &'t [&'a str],
     mut path: Vec<&'a str>,
     paths: &mut Vec<(Vec<&'a str>, &'a str)>,
@@ -158,7 +158,7 @@ fn use_tree<'t, 'a>(
 }
 
 /// Returns the number of tokens in the item, field or statement at the start.
-fn item_length(tokens: &[&str]) -> usize {
+pub(crate) fn item_length(tokens: &[&str]) -> usize {
     let (mut depth, mut is_item) = (0, false);
     for (index, token) in tokens.iter().enumerate() {
         match (*token, depth) {
@@ -177,7 +177,7 @@ fn item_length(tokens: &[&str]) -> usize {
 }
 
 /// Splits Rust code into words, literals and punctuation, without the comments.
-fn tokens(mut text: &str) -> Vec<&str> {
+pub(crate) fn tokens(mut text: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     while let Some(first) = text.chars().next() {
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
