@@ -112,7 +112,8 @@ fn tutorials_have_the_dependencies_of_the_readme_and_existing_features() {
     ];
 
     for line in manifests.iter().flat_map(Block::lines) {
-        if line == "[dev-dependencies]" {
+        // The README's programs need no directory.
+        if line == "[dev-dependencies]" || line.starts_with("tempfile = ") {
             continue;
         }
         if !line.starts_with("luthier = ") {

@@ -151,7 +151,7 @@ pub use async_trait::async_trait;
 #[doc(inline)]
 pub use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
 #[doc(inline)]
-pub use luthier_env::{Env, error_chain};
+pub use luthier_env::{Env, Task, error_chain};
 #[cfg(feature = "fleet")]
 #[doc(inline)]
 pub use luthier_orchestrator::fleet::{

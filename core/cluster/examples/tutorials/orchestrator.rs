@@ -1,6 +1,6 @@
-use luthier::fleet::testing::{Sim, SimulatedMachines};
 use luthier::fleet::*;
-use std::{collections::BTreeMap, sync::Mutex};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 struct Vm {
@@ -15,9 +15,10 @@ impl Spec for Vm {
 }
 
 /// A table in place of a real hypervisor.
+#[derive(Clone)]
 struct Hypervisor {
     host: &'static str,
-    runs: Mutex<BTreeMap<String, State>>,
+    runs: Arc<Mutex<BTreeMap<String, State>>>,
 }
 
 #[async_trait]
@@ -42,55 +43,50 @@ impl Driver<Vm> for Hypervisor {
     }
 }
 
-const ADDRESS: &str = "10.0.0.1:7000";
-
-fn start_agent(machine: &Machine, host: &'static str, token: String) {
-    let driver = Hypervisor { host, runs: Mutex::default() };
-    let agent = Agent::new(machine, host, Resources::new(4_000, 8 << 30), driver);
-    let task = async move { agent.run(ADDRESS, &token).await.unwrap() };
-    machine.env().spawn("agent", task).detach();
+fn start_agent(machine: &Machine, driver: &Hypervisor, server: &Server) -> Task<()> {
+    let agent = Agent::new(machine, driver.host, Resources::new(4_000, 8 << 30), driver.clone());
+    let (address, token) = (server.address(), server.token(Role::Agent));
+    machine.env().spawn("agent", async move { agent.run(&address, &token).await.unwrap() })
 }
 
-fn main() -> Result<()> {
-    testing::run(1, scenario)
-}
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let state = tempfile::tempdir()?;
+    let machine = |name: &str| Machine::real(&Env::real(), state.path().join(name));
 
-async fn scenario(sim: Sim) -> Result<()> {
-    let machines = SimulatedMachines::new(&sim);
-    let server = Server::builder::<Vm>(&machines.boot("server"), ADDRESS).start().await?;
-    for host in ["host-a", "host-b"] {
-        start_agent(&machines.boot(host), host, server.token(Role::Agent));
-    }
-    let token = server.token(Role::Client);
-    let client = Client::new(&machines.boot("laptop"), ADDRESS, &token)?;
+    let server = Server::builder::<Vm>(&machine("server"), "127.0.0.1:0").start().await?;
+    let host_a = Hypervisor { host: "host-a", runs: Arc::default() };
+    let agent_a = start_agent(&machine("host-a"), &host_a, &server);
+    let address = server.address();
+    let client = Client::new(&machine("laptop"), &address, &server.token(Role::Client))?;
 
     let is_running = |vm: &Work<Vm>| matches!(vm.state, State::Running(_));
     client.create("db", &Vm { cores: 3 }).await?;
-    let first_host = client.until("db", is_running).await?.agent.unwrap();
-    println!("db runs on {first_host}");
+    let db = client.until("db", is_running).await?;
+    println!("db runs on {}", db.agent.unwrap());
 
     client.create("huge", &Vm { cores: 16 }).await?;
     let huge = client.until("huge", |vm| !vm.message.is_empty()).await?;
     println!("huge is {:?}: {}", huge.state, huge.message);
 
-    sim.network.isolate(&first_host);
-    let cut_off_at = sim.env.now();
+    let host_b = Hypervisor { host: "host-b", runs: Arc::default() };
+    let _agent_b = start_agent(&machine("host-b"), &host_b, &server);
+    drop(agent_a);
     let db = client.until("db", |vm| vm.runs == 2 && is_running(vm)).await?;
-    let seconds = (sim.env.now() - cut_off_at).as_secs();
-    println!("db moved after {seconds} s, and may still run on {:?}", db.unconfirmed);
+    println!("db moved, and may still run on {:?}", db.unconfirmed);
 
-    sim.network.rejoin(&first_host);
+    let _agent_a = start_agent(&machine("host-a"), &host_a, &server);
     let db = client.until("db", |vm| vm.unconfirmed.is_empty()).await?;
     println!("db runs only on {}", db.agent.unwrap());
 
-    let rebooted = machines.boot("server");
-    drop(server);
-    let _server = Server::builder::<Vm>(&rebooted, ADDRESS).start().await?;
+    server.stop().await;
+    let server = Server::builder::<Vm>(&machine("server"), &address).start().await?;
     client.create("web", &Vm { cores: 2 }).await?;
     client.until("web", is_running).await?;
     for vm in client.list().await? {
         println!("{}: agent {:?}, runs {}", vm.name, vm.agent, vm.runs);
     }
+    server.stop().await;
 
     Ok(())
 }

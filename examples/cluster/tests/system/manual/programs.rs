@@ -26,10 +26,12 @@ fn orchestrator_prints_the_output_of_each_step() {
         block("fleet-waiting"),
         block("fleet-moved"),
         block("fleet-rejoined"),
-        block("fleet-rebooted"),
+        block("fleet-restarted"),
     ];
     let printed = output(&mut program("orchestrator")).unwrap();
-    assert_eq!(printed, steps.map(|step| step.text).concat());
+    for step in steps {
+        step.assert_printed_in(&printed);
+    }
 }
 
 #[test]
