@@ -46,7 +46,7 @@ impl Driver<Vm> for Hypervisor {
 fn start_agent(machine: &Machine, driver: &Hypervisor, server: &Server) -> Task<()> {
     let agent = Agent::new(machine, driver.host, Resources::new(4_000, 8 << 30), driver.clone());
     let (address, token) = (server.address(), server.token(Role::Agent));
-    machine.env().spawn("agent", async move { agent.run(&address, &token).await.unwrap() })
+    machine.env().spawn("agent", async move { agent.run(&address, &token).await.unwrap(); })
 }
 
 #[tokio::main]
