@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [merge, api, dependents, assertions, seeds, large, soak]
+        part: [merge, api, dependents, platforms, assertions, seeds, large, soak]
     uses: ./.github/workflows/run.yml
     with:
       command: cargo install --locked cargo-semver-checks && cargo xtask test --full ${{ matrix.part }}

@@ -26,6 +26,7 @@ mod manual;
 #[cfg(test)]
 mod manual_tests;
 mod outside;
+mod platforms;
 mod process;
 mod readmes;
 mod release_checks;
@@ -87,6 +88,11 @@ const COMMANDS: &[Command] = &[
         "lowest-versions",
         "check the libraries and the binary with the lowest versions that the manifests allow",
         lowest_versions::run,
+    ),
+    Command(
+        "platforms",
+        "check the manual's table for macOS and Windows: platforms [TEXT], only the systems or packages that contain TEXT",
+        platforms::run,
     ),
     Command(
         "semver",
@@ -186,10 +192,15 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns a cargo command without the variables that cargo set for this program. Build scripts
-/// track them, so builds from here and from the shell would otherwise invalidate each other.
+/// Returns a command for the cargo that built this program.
 fn cargo() -> std::process::Command {
-    let mut command = std::process::Command::new(env!("CARGO"));
+    without_package_variables(env!("CARGO"))
+}
+
+/// Returns a command without the variables that cargo set for this program. Build scripts track
+/// them, so builds from here and from the shell would otherwise invalidate each other.
+fn without_package_variables(program: impl AsRef<std::ffi::OsStr>) -> std::process::Command {
+    let mut command = std::process::Command::new(program);
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

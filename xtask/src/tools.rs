@@ -329,12 +329,7 @@ fn unpack(packages: &str, dir: &Path, target: &str) -> Result<(), String> {
 fn conda(package: &str, programs: &[(&str, &str)], into: &Path) -> Result<(), String> {
     fs::create_dir_all(into).map_err(|e| format!("{}: {e}", into.display()))?;
     let prefix = into.join("conda").join(package.replace('=', "-"));
-    let installed = run_quietly(
-        Command::new("micromamba")
-            .args(["create", "--yes", "--override-channels"])
-            .args(["--channel", "conda-forge", package, "--prefix"])
-            .arg(&prefix),
-    );
+    let installed = conda_environment(&[package.to_owned()], &prefix);
     for (program, name) in programs {
         let source = match &installed {
             Ok(()) => prefix.join("bin").join(program),
@@ -345,6 +340,18 @@ fn conda(package: &str, programs: &[(&str, &str)], into: &Path) -> Result<(), St
         symlink(source, &link).map_err(|e| format!("{}: {e}", link.display()))?;
     }
     Ok(())
+}
+
+/// Installs packages from conda-forge into the new environment `prefix`.
+pub(crate) fn conda_environment(packages: &[String], prefix: &Path) -> Result<(), String> {
+    run_quietly(
+        Command::new("micromamba")
+            .args(["create", "--yes", "--override-channels"])
+            .args(["--channel", "conda-forge"])
+            .args(packages)
+            .arg("--prefix")
+            .arg(prefix),
+    )
 }
 
 /// Runs `work` in a temporary directory below `into`.

@@ -3,6 +3,7 @@
 use crate::{
     Outcome, changes, differential_controllers, features, lowest_versions,
     outside::{self, Project},
+    platforms,
     process::{root, succeed},
     release_checks, semver, soak,
     test::{
@@ -22,6 +23,7 @@ pub(super) const PARTS: &[Part] = &[
     Part::new("merge", Work::Merge),
     Part::new("api", Work::Api),
     Part::new("dependents", Work::Dependents),
+    Part::new("platforms", Work::Platforms),
     Part::new("assertions-tests", Work::Assertions),
     Part::new("assertions-system", Work::System(Assertions)),
     Part::new("seeds-kubelet", Work::Seeds("luthier-kubelet")),
@@ -48,6 +50,8 @@ enum Work {
     Api,
     /// Builds with other manifests and compilers than the workspace's.
     Dependents,
+    /// The manual's table for macOS and Windows.
+    Platforms,
     /// The first tier with debug assertions.
     Assertions,
     /// The system tests, except the large ones.
@@ -73,6 +77,7 @@ impl Part {
             Work::Merge => merge::check(report)?,
             Work::Api => check_api(report),
             Work::Dependents => check_dependents(report),
+            Work::Platforms => report.step("macOS and Windows", |_| platforms::run(&[])),
             Work::Assertions => report.step("tests", |_| Assertions.test(&["--workspace"])),
             Work::System(settings) => {
                 let tests = SystemTests::ordinary(&packages);
