@@ -23,6 +23,7 @@ use std::{
 use tokio::sync::Notify;
 
 const MAX_LOGGED_REQUESTS: usize = 10_000;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
 const MAX_GAPS: usize = 100;
 
 /// The state that all wrapped clients of a cluster share.
@@ -138,6 +139,7 @@ impl Traffic {
     }
 
     /// Records something that the report of a search names as untested.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
     pub(crate) fn note_untested(&self, gap: Gap) {
         let gaps = &mut self.lock().gaps;
         if gaps.len() < MAX_GAPS {

@@ -67,6 +67,7 @@ pub(super) fn below(directory: &Path) -> io::Result<()> {
 }
 
 /// Detaches the mount at `point` with its submounts and twins. Does nothing if there is none.
+#[cfg(target_os = "linux")]
 pub(super) fn detach(point: &Path) -> io::Result<()> {
     detach_here(point)?;
 
