@@ -23,10 +23,8 @@ use luthier_outbound::Proxies;
 use luthier_store::Store;
 use std::{fmt, net::SocketAddr, ops::RangeInclusive, sync::Arc};
 
-#[cfg(doc)]
-use super::ApiServer;
-
-/// A builder of an [`ApiServer`], created by [`ApiServer::builder`].
+/// A builder of an [`ApiServer`](super::ApiServer), created by
+/// [`ApiServer::builder`](super::ApiServer::builder).
 ///
 /// ```
 /// use k8s_openapi::api::core::v1::Service;
@@ -351,8 +349,9 @@ impl Builder {
     /// through which pods reach the API. Without it this server publishes nothing.
     ///
     /// Every server on one store advertises its own address. An address is removed 15 s after its
-    /// server died, or at once by [`ApiServer::withdraw`]; on a store without leases, when the next
-    /// server starts. While the set of servers is unchanged, the store's revision is too.
+    /// server died, or at once by [`ApiServer::withdraw`](super::ApiServer::withdraw); on a store
+    /// without leases, when the next server starts. While the set of servers is unchanged, the
+    /// store's revision is too.
     ///
     /// A loopback address is accepted. An address of another family than the service range is not
     /// published, and a warning is logged.
