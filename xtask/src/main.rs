@@ -1,5 +1,6 @@
 //! Developer commands: `cargo xtask test`, benchmarks, simulations and code generation.
 
+mod api;
 mod background;
 mod bench;
 mod changes;
@@ -93,6 +94,11 @@ const COMMANDS: &[Command] = &[
         "platforms",
         "check the manual's table for macOS and Windows: platforms [TEXT], only the systems or packages that contain TEXT",
         platforms::run,
+    ),
+    Command(
+        "api",
+        "compare the public API with its files in api/; --write: record it there",
+        api::run,
     ),
     Command(
         "semver",

@@ -12,7 +12,7 @@ use super::{
     system::SystemTests,
 };
 use crate::{
-    Outcome,
+    Outcome, api,
     background::{Background, when_idle},
     changes, differential, features, golden,
     outside::{Project, README_FEATURE, Source},
@@ -54,6 +54,9 @@ pub(super) fn check(report: &mut Report) -> Outcome {
         report.step("the README's manifest", |_| manifest.wait());
         report.step("lints", |_| lints.wait());
     });
+
+    // After the lints, whose artifacts it reuses.
+    report.step("the public API", api::check);
     Ok(())
 }
 
@@ -77,6 +80,12 @@ pub(super) fn check_change(base: Option<&str>, report: &mut Report) -> Outcome {
         report.step("system tests", |skipped| system.run(Plain, skipped));
         report.step("lints", |_| lints.wait());
     });
+
+    let published = changes::published(&root())?;
+    let is_published = |name: &String| published.iter().any(|package| package["name"] == *name);
+    if packages.linted.iter().any(is_published) {
+        report.step("the public API", api::check);
+    }
     Ok(())
 }
 
