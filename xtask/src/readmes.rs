@@ -7,6 +7,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The start of the facade's front page.
+const DOORS: &str = "\
+| to | open | feature |
+|---|---|---|
+| build an orchestrator for work of your own, without Kubernetes | `luthier::fleet` | `fleet` |
+| write a controller or an operator, for any Kubernetes | `luthier::operator` | `operator` |
+| run a cluster inside your program, with parts of your own | `luthier::cluster` | `cluster` |
+
+Set `default-features = false`, and name the one feature. Add `testing` for your tests, and `cli` for the whole command line as a library.
+The five traits are in the modules `store`, `core`, `sched`, `runtime` and `net`. The other features select single parts.";
+
 pub(crate) fn run(args: &[String]) -> Outcome {
     if !args.is_empty() {
         return Err("usage: cargo xtask readmes".to_owned());
@@ -34,6 +45,10 @@ fn render(package: &Value) -> String {
              --open` shows this crate's guide and API."
         ),
     ];
+
+    if name == "luthier" {
+        paragraphs.push(DOORS.to_owned());
+    }
 
     let features = package["features"].as_object().into_iter().flatten();
     let features = features.filter(|(name, _)| *name != "default");
