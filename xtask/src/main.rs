@@ -16,6 +16,8 @@ mod differential_pods;
 mod dist;
 #[cfg(test)]
 mod docs_tests;
+#[cfg(test)]
+mod doors_tests;
 mod features;
 mod fuzz;
 mod golden;
