@@ -27,6 +27,8 @@ mod layers_tests;
 mod lowest_versions;
 mod manual;
 #[cfg(test)]
+mod manual_doors_tests;
+#[cfg(test)]
 mod manual_tests;
 mod outside;
 mod platforms;

@@ -31,11 +31,12 @@ fn every_code_block_is_claimed_by_a_test() {
     ];
     let tests = cluster_tests + &other_tests.map(read).concat();
     let doctests = read("core/cluster/src/lib.rs");
+    let is_doctest = |page: &str| doctests.contains(&format!("include_str!(\"../../../{page}\")"));
     let is_claimed = |block: &Block| match (block.language.as_str(), block.name.as_str()) {
         ("rust", "step") => TUTORIALS.map(tutorial_page).contains(&block.page),
-        ("rust" | "rust,test_harness", "") => {
-            doctests.contains(&format!("include_str!(\"../../../{}\")", block.page))
-        }
+        ("rust" | "rust,test_harness", "") => is_doctest(&block.page),
+        // A whole command line cannot run as a doctest, so these are only compiled.
+        ("rust,no_run", "") if block.page == "docs/sdk/command-line.md" => is_doctest(&block.page),
         // It needs user namespaces, and a system test runs the copy.
         ("rust,no_run", "") => {
             block.text == read("core/cluster/tests/system/containers/guide_example.rs")
