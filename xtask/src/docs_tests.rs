@@ -77,13 +77,7 @@ fn every_annotation_and_label_of_luthier_is_in_the_table() {
         "luthier/selector",
         "luthier/uid",
     ];
-    let folders = [
-        "core",
-        "net",
-        "runtime",
-        "sched",
-        "store",
-    ];
+    let folders = ["core", "net", "runtime", "sched", "store"];
     let code = folders.map(|f| read_all(&root().join(f), "rs")).concat();
     let page = fs::read_to_string(root().join("docs/reference/annotations.md")).unwrap();
     let listed = own_keys(&page);

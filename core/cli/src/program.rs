@@ -7,7 +7,7 @@ use crate::{
 };
 use futures::FutureExt;
 use luthier_assembly::{Builder, worker};
-use luthier_env::Env;
+use luthier_env::{Env, error_chain};
 use luthier_net::NetworkPlugin;
 use luthier_runtime::ContainerRuntime;
 use luthier_sched_kube::{Configuration, Plugin, Profiles};
@@ -87,13 +87,14 @@ impl Cli {
     pub fn with_scheduler_plugin(
         mut self,
         name: &str,
-        make: impl Fn(&Value) -> Result<Plugin, String> + Send + Sync + 'static,
+        make: impl Fn(&Value) -> Result<Plugin, AnyError> + Send + Sync + 'static,
     ) -> Self {
         let name = name.to_owned();
         let make = Arc::new(make);
         let add = move |file: Configuration| {
             let make = make.clone();
-            file.with_default_plugin(&name, move |arguments| make(arguments))
+            let make = move |arguments: &Value| make(arguments).map_err(|e| error_chain(&*e));
+            file.with_plugin(&name, make).with_default_plugin(&name)
         };
         self.program.parts.scheduler_plugins.push(Arc::new(add));
         self

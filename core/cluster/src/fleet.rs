@@ -13,6 +13,8 @@
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 //!
+//! On Apple silicon, the build needs a protoc 3.x on `PATH`.
+//!
 //! This program starts a server, an agent and a client, and runs one virtual machine. The three
 //! talk over TLS on loopback, so they work alike as programs on three machines.
 //!
@@ -75,7 +77,7 @@
 //!     assert_eq!(db.agent.as_deref(), Some("host-a"));
 //!     println!("{} is running", db.name);
 //!
-//!     drop(agent);
+//!     agent.abort();
 //!     server.stop().await;
 //!     Ok(())
 //! }

@@ -1,6 +1,7 @@
 //! The driver that runs each job as a process, below a supervisor that outlives the agent.
 
 mod logs;
+mod writes;
 
 pub use logs::LogRequest;
 

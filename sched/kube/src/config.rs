@@ -221,15 +221,12 @@ impl Configuration {
         self
     }
 
-    /// Registers a plugin as [`with_plugin`](Self::with_plugin) does, and makes it a default one.
+    /// Adds the plugin `name`, which [`with_plugin`](Self::with_plugin) registers, to the defaults.
     ///
     /// It then runs in every profile, last and with the weight 1. As with Kubernetes' own default
     /// plugins, a profile can give it another weight, or disable it by its name or by `*`.
-    pub fn with_default_plugin(
-        mut self,
-        name: &str,
-        make: impl Fn(&Value) -> Result<Plugin, String> + Send + Sync + 'static,
-    ) -> Self {
+    #[must_use]
+    pub fn with_default_plugin(mut self, name: &str) -> Self {
         for profile in &mut self.file.profiles {
             let set = &mut profile.plugins.multi_point;
             if !set.disables(name) && set.enabled.iter().all(|plugin| plugin.name != name) {
@@ -239,7 +236,7 @@ impl Configuration {
                 });
             }
         }
-        self.with_plugin(name, make)
+        self
     }
 
     /// Builds the `schedulerName` and the framework of each profile, without extenders.

@@ -71,7 +71,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let host_b = Hypervisor { host: "host-b", runs: Arc::default() };
     let _agent_b = start_agent(&machine("host-b"), &host_b, &server);
-    drop(agent_a);
+    agent_a.abort();
     let db = client.until("db", |vm| vm.runs == 2 && is_running(vm)).await?;
     println!("db moved, and may still run on {:?}", db.unconfirmed);
 

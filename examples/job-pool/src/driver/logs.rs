@@ -1,5 +1,6 @@
 //! The logs of runs. They are apart from a run's directory, because they outlast it.
 
+use super::writes::Writes;
 use luthier::{
     env::Cancel,
     fleet::{Env, Stream, files},
@@ -10,13 +11,10 @@ use std::{
     fs::{self, File},
     io,
     path::PathBuf,
-    time::Duration,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const MAX_ENDED_LOGS: usize = 100;
-/// A followed log is read at this interval, since no portable call reports a write to a file.
-const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The request that a client passes to `Client::open` for a job's output.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,14 +40,15 @@ impl Logs {
 
     /// Returns the log so far, and with `until` also what is added before that is triggered.
     pub(super) fn stream(&self, env: &Env, id: &str, until: Option<Cancel>) -> io::Result<Stream> {
-        let mut log = tokio::fs::File::from_std(File::open(self.0.join(id))?);
+        let path = self.0.join(id);
+        let mut log = tokio::fs::File::from_std(File::open(&path)?);
         let (stream, mut client) = Stream::pair();
         let task_env = env.clone();
 
         // After an error the stream is dropped without a shutdown, which the client sees as one.
         let send = async move {
             if let Some(until) = until {
-                follow(&task_env, &mut log, &mut client, until).await?;
+                follow(Writes::to(&task_env, &path)?, &mut log, &mut client, until).await?;
             }
             tokio::io::copy(&mut log, &mut client).await?;
             client.shutdown().await
@@ -74,7 +73,7 @@ impl Logs {
 }
 
 async fn follow(
-    env: &Env,
+    mut writes: Writes,
     log: &mut tokio::fs::File,
     client: &mut Stream,
     until: Cancel,
@@ -85,7 +84,7 @@ async fn follow(
             () = until.cancelled() => return Ok(()),
             // A client sends nothing, so it has left.
             _ = client.read_u8() => return Ok(()),
-            () = env.sleep(FOLLOW_INTERVAL) => {}
+            written = writes.next() => written?,
         }
     }
 }

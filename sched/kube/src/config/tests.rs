@@ -138,7 +138,8 @@ fn default_plugin_runs_unless_a_profile_disables_it() {
         let file = parse(&format!("profiles: [{{ plugins: {{ {plugins} }} }}]")).unwrap();
         let make = |_: &Value| Ok(Plugin::filter(PerNodeFilter::new(Nowhere)));
         let mut schedulers = file
-            .with_default_plugin("Nowhere", make)
+            .with_plugin("Nowhere", make)
+            .with_default_plugin("Nowhere")
             .schedulers()
             .unwrap();
 
