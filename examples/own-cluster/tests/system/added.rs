@@ -82,6 +82,7 @@ fn parts_are_in_force_in_the_command_of_the_unit() {
         "own install server --no-start --unit-dir units -d node-0 --node-name only {NO_EVICTION}"
     ));
     let unit = fs::read_to_string(lab.dir.path().join("units/luthier.service")).unwrap();
+    let unit = unit.replace("\\\n", " ");
     let line = unit
         .lines()
         .find_map(|line| line.strip_prefix("ExecStart="));

@@ -13,8 +13,14 @@ eventually() {
 }
 pod() {
     eventually kubectl get serviceaccount default >/dev/null
-    kubectl run "$1" --image=host:/bin/sh --restart=Never --annotations="rack=$2" \
-        --command -- /bin/sh -c "$3" >/dev/null
+    kubectl create -f - >/dev/null <<END
+apiVersion: v1
+kind: Pod
+metadata: { name: $1, annotations: { rack: $2 } }
+spec:
+  restartPolicy: Never
+  containers: [{ name: main, image: "host:/bin/sh", command: [/bin/sh, -c, '$3'] }]
+END
 }
 "#;
 

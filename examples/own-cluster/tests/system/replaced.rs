@@ -14,7 +14,7 @@ fn own_parts_run_a_pod_which_down_removes_after_a_kill() {
     lab.sh(r#"
         test ! -e node-0/store
         (kubectl create configmap reserved 2>&1 || true) | grep 'this name is reserved'
-        pod lasting a "echo \$\$ >$HOME/pid; exec sleep 1000"
+        pod lasting a "echo \$\$\$\$ >$HOME/pid; exec sleep 1000"
         eventually test -s pid
         test -n "$(ls node-0/own)"
         test "$(cat node-0/own-network)" = open
