@@ -1,32 +1,23 @@
 //! The macros of `tracing`, with the targets that users' filters name: an event of the module
 //! `luthier_assembly::server` has the target `luthier::server`.
 
-#![allow(
-    dead_code,
-    unused_macros,
-    reason = "which are used depends on the features"
-)]
+#![allow(unused_macros, reason = "which are used depends on the features")]
 
-const PUBLIC_CRATE: &str = "luthier";
-const OWN_CRATE: &str = env!("CARGO_CRATE_NAME");
-
-/// The number of bytes by which a module's path is longer than its target.
-pub(crate) const EXTRA_BYTES: usize = OWN_CRATE.len() - PUBLIC_CRATE.len();
-
-/// Returns the path of a module of this crate with the public crate's name.
-pub(crate) const fn public_path<const N: usize>(module: &str) -> [u8; N] {
-    let mut path = [0; N];
-    let (name, rest) = path.split_at_mut(PUBLIC_CRATE.len());
-    name.copy_from_slice(PUBLIC_CRATE.as_bytes());
-    rest.copy_from_slice(module.as_bytes().split_at(OWN_CRATE.len()).1);
-    path
-}
-
-/// Expands to the target of the calling module, which `tracing` needs as a constant.
+/// Expands to the path of the calling module with `luthier` as its crate, as a constant.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! log_target {
     () => {{
-        const PATH: [u8; module_path!().len() - $crate::log::EXTRA_BYTES] =
-            $crate::log::public_path(module_path!());
+        const PUBLIC_CRATE: &[u8] = b"luthier";
+        const OWN_CRATE_BYTES: usize = env!("CARGO_CRATE_NAME").len();
+        const MODULE: &[u8] = module_path!().as_bytes().split_at(OWN_CRATE_BYTES).1;
+        const PATH: [u8; PUBLIC_CRATE.len() + MODULE.len()] = {
+            let mut path = [0; PUBLIC_CRATE.len() + MODULE.len()];
+            let (name, rest) = path.split_at_mut(PUBLIC_CRATE.len());
+            name.copy_from_slice(PUBLIC_CRATE);
+            rest.copy_from_slice(MODULE);
+            path
+        };
         const TEXT: &str = match std::str::from_utf8(&PATH) {
             Ok(text) => text,
             Err(_) => module_path!(),

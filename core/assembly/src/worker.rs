@@ -13,6 +13,7 @@ mod local;
 #[cfg(feature = "net-wireguard")]
 mod mesh_status;
 mod network;
+mod own_leftovers;
 mod parts;
 mod paths;
 mod plugins;
@@ -239,7 +240,7 @@ impl Worker {
         limit: Duration,
     ) -> Result<(), Error> {
         let _claim = data.claim(ROLE)?;
-        Box::pin(leftovers::terminate(env, data, limit)).await
+        Box::pin(leftovers::terminate(env, data, limit, &[])).await
     }
 
     /// Kills the containers that stopped workers have left for a data directory, and removes their
@@ -262,6 +263,7 @@ impl Worker {
             }
             let data = source.open()?;
             let _claim = data.claim(ROLE)?;
+            runtime::record::check_own_parts(&data, &[])?;
             purge::purge(env, &data, &purge::Runtimes::BUILT_IN).await
         };
         purged.await.map_err(|e| e.with_op("purge"))

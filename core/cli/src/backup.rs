@@ -194,7 +194,9 @@ fn print_kept(report: &BackupReport) -> Outcome {
 
 fn remark_on_gaps(report: &BackupReport) {
     if !report.has_store {
-        remark("the datastore is external, and not in the backup: use `etcdctl snapshot` for it");
+        remark(
+            "the datastore is external, and not in the backup: save it with its own tool, which for etcd is `etcdctl snapshot`",
+        );
     }
     for what in &report.omitted {
         remark(&format!("not in the backup: {what}"));

@@ -38,7 +38,7 @@ pub(crate) struct Record {
     pub(crate) previous_contexts: Vec<String>,
     /// The encoded CA, by which the cluster's entries are recognized.
     pub(crate) authority: Option<String>,
-    /// The name of the program that created the cluster, if that has parts of its own.
+    /// The name of the program that last started the cluster, if that has parts of its own.
     pub(crate) program: Option<String>,
 }
 

@@ -38,6 +38,8 @@ pub(crate) fn main(program: Program) -> ExitCode {
     if cni::is_requested() {
         return cni::run();
     }
+    // Fails only if a provider is already installed.
+    let _ = rustls::crypto::CryptoProvider::clone(&luthier_pki::provider()).install_default();
     if let Some(code) = rootless::purge::run_if_asked(parts) {
         return code;
     }
@@ -72,8 +74,6 @@ pub(crate) fn main(program: Program) -> ExitCode {
     if !open_files::is_passed_on(&invocation.cli.command) {
         open_files::raise_limit();
     }
-    // Fails only if a provider is already installed.
-    let _ = rustls::crypto::CryptoProvider::clone(&luthier_pki::provider()).install_default();
     let workers = match invocation.cli.command {
         Command::Etcd(_) => luthier_store_etcd::EtcdServer::worker_threads(),
         Command::Up(_) | Command::Server(_) | Command::KubeApiserver(_) => {
@@ -83,6 +83,10 @@ pub(crate) fn main(program: Program) -> ExitCode {
     };
     if let Some(cluster) = target::describe(&invocation.cli.command) {
         rootless::note(&format!("using {cluster}"));
+    }
+    if matches!(invocation.cli.command, Command::Image(_)) && parts.runtime.is_some() {
+        let why = "`image` is for the built-in runtime, and this program has its own";
+        return fail(&why.into());
     }
     if let Command::Image(image::Command::Load { names, from, data }) = &invocation.cli.command {
         let loaded = image::load::run(names, *from, &data.data_dir);

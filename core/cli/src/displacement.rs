@@ -41,7 +41,7 @@ pub(crate) fn watch(env: &Env, data: &DataDir, shutdown: &Cancel) -> Outcome {
                 None => {}
                 Some(Displacement::Moved) => exit(&path),
                 Some(Displacement::Deleted) => {
-                    tracing::error!("stopping, because {} was deleted", path.display());
+                    error!("stopping, because {} was deleted", path.display());
                     shutdown.cancel();
                     return;
                 }
@@ -96,7 +96,7 @@ async fn next_check(env: &Env, events: Option<&Receiver>) {
 
 /// Skips the shutdown, which would write to the old path. All state survives a crash.
 fn exit(path: &Path) -> ! {
-    tracing::error!(
+    error!(
         "stopping, because {} was moved. Pods keep running: move it back, or run `luthier down` \
          on the new path, and then start again",
         path.display()

@@ -13,14 +13,17 @@ pub(crate) async fn end_pods(
     grace_limit: Duration,
     parts: &OwnParts,
 ) -> Outcome {
+    if Worker::has_own_leftovers(data) {
+        let builder = parts
+            .add_to_worker(Worker::builder(env.clone()), env, data)
+            .await?;
+        return Ok(builder.remove_leftovers(env, data, grace_limit).await?);
+    }
+
     if !grace_limit.is_zero()
         && let Err(error) = Worker::terminate_leftover_pods(env, data, grace_limit).await
     {
         remark(&format!("pods that still run are killed, because {error}"));
     }
-
-    // The program's own pods go first, because they may hold the volumes that the purge unmounts.
-    let own = parts.purge(env, data).await;
-    Worker::purge(env, data).await?;
-    own
+    Ok(Worker::purge(env, data).await?)
 }

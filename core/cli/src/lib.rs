@@ -3,6 +3,9 @@
 //! [`Cli`] is the only item. Use it as `luthier::cluster::Cli`, with the feature `cli` of `luthier`.
 #![deny(clippy::print_stdout, clippy::print_stderr)] // they panic on a closed pipe: see `output`
 
+#[macro_use]
+mod log;
+
 mod about;
 mod agent;
 mod args;

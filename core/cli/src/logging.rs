@@ -62,7 +62,7 @@ impl Logging {
                 .init(),
         }
         if let Some(error) = invalid {
-            tracing::warn!("LUTHIER_LOG is ignored: {error}");
+            warn!("LUTHIER_LOG is ignored: {error}");
         }
     }
 }

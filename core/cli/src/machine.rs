@@ -13,7 +13,7 @@ pub(crate) fn shutdown_signal(env: &Env) -> Cancel {
         SignalKind::hangup(),
     ];
     let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = kinds.map(signal) else {
-        tracing::error!("cannot install signal handlers: stop the process with SIGKILL");
+        error!("cannot install signal handlers: stop the process with SIGKILL");
         return shutdown;
     };
     let trigger = shutdown.clone();

@@ -121,7 +121,7 @@ fn register(cluster: &Cluster, args: &Create, parts: &OwnParts) -> Outcome<File>
 async fn start(env: &Env, args: &Start, parts: &OwnParts) -> Outcome {
     let cluster = Cluster::find(&args.name)?;
     let _lock = lock(&cluster)?;
-    require_parts(&cluster, parts)?;
+    record_program(&cluster, parts)?;
     let destination = Destination::choose(args.kubeconfig.as_deref(), &cluster.record()?)?;
     destination.check(&cluster)?;
 
@@ -132,17 +132,23 @@ async fn start(env: &Env, args: &Start, parts: &OwnParts) -> Outcome {
     Ok(())
 }
 
-/// Keeps a cluster from starting without the admission rules and other parts of its program.
-fn require_parts(cluster: &Cluster, parts: &OwnParts) -> Outcome {
-    match (cluster.record()?.program, parts.program_name()) {
+/// Records the program that starts a cluster. Fails if the cluster would lose all parts of the last
+/// one, such as its admission rules.
+fn record_program(cluster: &Cluster, parts: &OwnParts) -> Outcome {
+    let mut record = cluster.record()?;
+    match (&record.program, parts.program_name()) {
         (Some(program), None) => Err(format!(
-            "the cluster {name} was created by {program}, which has parts of its own: run \
+            "the cluster {name} was started by {program}, which has parts of its own: run \
              `{program} cluster start {name}`, or remove \"program\" from {} to do without them",
             cluster.record_file().display(),
             name = cluster.name,
         )
         .into()),
-        _ => Ok(()),
+        (last, program) if *last == program => Ok(()),
+        (_, program) => {
+            record.program = program;
+            cluster.save(&record)
+        }
     }
 }
 
@@ -311,16 +317,17 @@ mod tests {
         let own = Cli::new().with_worker(|builder| builder).program.parts;
 
         cluster.save(&Record::default()).unwrap();
-        require_parts(&cluster, &plain).unwrap();
-        require_parts(&cluster, &own).unwrap();
+        record_program(&cluster, &plain).unwrap();
+        record_program(&cluster, &own).unwrap();
+        record_program(&cluster, &plain).unwrap_err();
 
         let record = Record {
             program: Some("acme".to_owned()),
             ..Record::default()
         };
         cluster.save(&record).unwrap();
-        let refusal = require_parts(&cluster, &plain).unwrap_err().to_string();
+        let refusal = record_program(&cluster, &plain).unwrap_err().to_string();
         assert!(refusal.contains("`acme cluster start dev`"), "{refusal}");
-        require_parts(&cluster, &own).unwrap();
+        record_program(&cluster, &own).unwrap();
     }
 }

@@ -9,7 +9,7 @@ pub(crate) fn raise_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     if let Err(error) = raised {
-        tracing::warn!("cannot raise the limit of open files: {error}");
+        warn!("cannot raise the limit of open files: {error}");
     }
 }
 

@@ -79,19 +79,6 @@ impl OwnParts {
         }
         Ok(apply(&self.worker, builder))
     }
-
-    /// Removes what the program's runtime and network hold for a node that has ended.
-    pub(crate) async fn purge(&self, env: &Env, data: &DataDir) -> Outcome {
-        if let Some(runtime) = open(&self.runtime, "runtime", env, data).await? {
-            let removed = remove_sandboxes(&*runtime).await;
-            removed.context("cannot remove the pods of this program's runtime")?;
-        }
-        if let Some(network) = open(&self.network, "network", env, data).await? {
-            let removed = network.teardown().await;
-            removed.context("cannot remove this program's network")?;
-        }
-        Ok(())
-    }
 }
 
 pub(crate) fn apply<T>(hooks: &Hooks<T>, value: T) -> T {
@@ -111,15 +98,4 @@ async fn open<T: ?Sized>(
     opened
         .map(Some)
         .context(format!("cannot open this program's {name}"))
-}
-
-/// Goes on after a failure, and returns the first.
-async fn remove_sandboxes(runtime: &dyn ContainerRuntime) -> luthier_runtime::Result<()> {
-    let mut result = Ok(());
-    for pod in runtime.views().await? {
-        for sandbox in &pod.sandboxes {
-            result = result.and(runtime.remove_sandbox(&sandbox.id).await);
-        }
-    }
-    result
 }

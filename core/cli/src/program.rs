@@ -131,7 +131,8 @@ impl Cli {
     /// Use it for [`with_runtime_wrapper`](worker::Builder::with_runtime_wrapper),
     /// [`with_image_wrapper`](worker::Builder::with_image_wrapper) and
     /// [`with_network_wrapper`](worker::Builder::with_network_wrapper). The start fails if `change`
-    /// repeats a setting that a flag has.
+    /// repeats a setting that a flag has. If it adds a runtime or a part of the network, `down`
+    /// calls it again to remove what they hold.
     pub fn with_worker(
         mut self,
         change: impl Fn(worker::Builder) -> worker::Builder + Send + Sync + 'static,
@@ -156,7 +157,7 @@ impl Cli {
     /// Runs pods on a runtime of your own. `open` gets the data directory.
     ///
     /// The flags that choose a built-in runtime are then refused. `down` opens the runtime too, and
-    /// removes every pod that it lists.
+    /// removes every pod that it lists, so it must list only those of this data directory.
     pub fn with_runtime<R: ContainerRuntime>(
         mut self,
         open: impl AsyncFn(Env, PathBuf) -> Result<R, AnyError> + 'static,
@@ -180,7 +181,10 @@ impl Cli {
     }
 
     /// Calls `setup` with the command's name, such as `up` or `cluster`, before any thread is
-    /// started. It is not called in a shim, or in the CNI plugin. Calls add up.
+    /// started. Calls add up.
+    ///
+    /// It is not called in a helper process: a shim, the CNI plugin, or the part of `down` that
+    /// runs in the namespaces of a node without root.
     pub fn with_setup(mut self, setup: impl FnOnce(&str) + 'static) -> Self {
         self.program.setups.push(Box::new(setup));
         self

@@ -52,7 +52,7 @@ pub(crate) fn abandon(data: &DataDir) {
     if Namespaces::current().is_some_and(Namespaces::is_new)
         && let Err(error) = data.destroy_namespaces()
     {
-        tracing::warn!("{error}; `luthier down` tries again");
+        warn!("{error}; `luthier down` tries again");
     }
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn for_server(args: &Server) -> Outcome {
     let program = env::current_exe().context("cannot find this program")?;
     if let Some(mut command) = in_user_scope(program) {
         let error = command.args(env::args_os().skip(1)).exec();
-        tracing::warn!("cannot move into a scope of the user's systemd: {error}");
+        warn!("cannot move into a scope of the user's systemd: {error}");
     }
 
     match DataDir::open(dir)?.enter_namespaces() {

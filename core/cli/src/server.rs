@@ -174,7 +174,7 @@ fn datastore(mut b: Builder, args: &Server) -> Outcome<Builder> {
             etcd = etcd.with_ca_file(ca).with_client_certificate(cert, key);
         }
         (Some(ca), None) => etcd = etcd.with_ca_file(ca),
-        (None, Some(_)) if !flags.datastore_endpoint.is_empty() => tracing::warn!(
+        (None, Some(_)) if !flags.datastore_endpoint.is_empty() => warn!(
             "--datastore-certfile has no effect, and the connection to etcd is not encrypted: pass \
              --datastore-cafile and https endpoints"
         ),
@@ -216,7 +216,7 @@ fn datastore(mut b: Builder, args: &Server) -> Outcome<Builder> {
 fn with_token(b: Builder, args: &Clustering, data: &DataDir) -> Outcome<Builder> {
     if args.server.is_none() {
         if args.token.token.is_some() || args.token.token_file.is_some() {
-            tracing::warn!(
+            warn!(
                 "a token has no effect without --server: `luthier token create` issues the tokens \
                  of this cluster"
             );

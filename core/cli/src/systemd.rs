@@ -19,6 +19,6 @@ pub(crate) fn notify_ready() {
     };
     let sent = address.and_then(|to| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &to));
     if let Err(error) = sent {
-        tracing::warn!("cannot notify systemd at {}: {error}", socket.display());
+        warn!("cannot notify systemd at {}: {error}", socket.display());
     }
 }

@@ -67,7 +67,7 @@ const TEXTS: &[(Term, &str)] = &[
     (PASS_STORE, "run that program"),
     (QUOTA_BYTES, "--quota-backend-bytes"),
     (RAFT_STORE, "--store raft"),
-    (REMOVE_DATASTORE, "{0} selects another datastore. Remove that flag"),
+    (REMOVE_DATASTORE, "{0} selects another datastore. Leave it out"),
     (UNUSABLE_ENDPOINTS, "--datastore-endpoint"),
 
     // Backups and snapshots.

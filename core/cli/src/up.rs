@@ -13,7 +13,7 @@ use crate::{
 };
 use luthier_apiserver::Identity;
 use luthier_assembly::{ControlPlane, DataDir, Worker, manifests::apply_continuously};
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, Right, Rights};
 use luthier_rootless::Namespaces;
 use std::{path::Path, time::Duration};
 
@@ -50,7 +50,7 @@ pub(crate) async fn run(args: Up, parts: &OwnParts) -> Outcome {
         Ok(link) => announce(&format!(
             "\nThis link logs in to the web console, once:\n\n  {link}"
         )),
-        Err(why) => tracing::warn!("{why}; `luthier console` tries again"),
+        Err(why) => warn!("{why}; `luthier console` tries again"),
     }
     let config =
         luthier_assembly::terms::shell_word(cluster.kubeconfig_path().unwrap_or(Path::new("")));
@@ -100,6 +100,7 @@ pub(crate) async fn serve(args: Server, parts: &OwnParts) -> Outcome {
 fn example(worker: Option<&Worker>) -> &'static str {
     match Namespaces::current() {
         _ if !worker.is_some_and(Worker::has_pod_network) => HOST_EXAMPLE,
+        _ if !Rights::probe().has(Right::Namespaces) => HOST_EXAMPLE,
         Some(namespaces) if namespaces.ids().is_single() => ONE_ID_EXAMPLE,
         Some(_) => NODE_PORT_EXAMPLE,
         None => SERVICE_EXAMPLE,
@@ -184,7 +185,7 @@ async fn stop(cluster: ControlPlane, worker: Option<Worker>, data: &DataDir) {
     }
     let late = cluster.stop().await.stragglers;
     if !late.is_empty() {
-        tracing::warn!("tasks did not stop before the shutdown deadline: {late:?}");
+        warn!("tasks did not stop before the shutdown deadline: {late:?}");
     }
 }
 

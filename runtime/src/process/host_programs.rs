@@ -93,8 +93,8 @@ impl ContainerBackend for HostPrograms {
             seccomp,
             machine_ids: self.user.as_ref().map(|user| (user.uid, user.gid)),
         };
-        if self.rights.is_root() && !self.rights.has(Right::OtherUsers) {
-            // The IDs were checked to be the agent's, and root's shim would fail to set them again
+        if self.rights.is_root() && !self.rights.has(Right::OtherUsers) && self.keeps_ids(&spec) {
+            // Root's shim may lack the right to set them again
             spec.uid = None;
             spec.gid = None;
             spec.groups.clear();
@@ -225,10 +225,18 @@ impl HostPrograms {
         self.user.is_none() && self.rights.require(Right::OtherUsers).is_ok()
     }
 
+    /// Returns whether the shim would neither change the agent's group nor drop one of its others.
+    fn keeps_ids(&self, spec: &HostSpec) -> bool {
+        self.default_user().is_ok_and(|own| {
+            let is_kept = |group: &u32| *group == own.gid || spec.groups.contains(group);
+            spec.gid.unwrap_or(0) == own.gid && own.supplemental_groups.iter().all(is_kept)
+        })
+    }
+
     /// Returns the identity that the shim gives a program.
     fn user_of(&self, spec: &HostSpec) -> io::Result<ContainerUser> {
         let names_any = spec.uid.is_some() || spec.gid.is_some() || !spec.groups.is_empty();
-        if names_any && self.can_switch_user() {
+        if names_any && self.user.is_none() && self.rights.is_root() {
             let uid = spec.uid.unwrap_or(0);
             let gid = spec.gid.unwrap_or(0);
             return Ok(ContainerUser::new(uid, gid, spec.groups.iter().copied()));

@@ -1,5 +1,6 @@
 //! The Raft store in a data directory.
 
+use super::datastore::Choice;
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, recorded_cluster, remove_file, write_atomically},
@@ -157,6 +158,12 @@ pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Er
     let dir = dir.as_ref();
     let (store, record) = (dir.join("store"), dir.join(CLUSTER_ID_FILE));
     let invalid = |text: String| Err(Error::message(ErrorKind::DataDir, text).with_op(OP));
+    if let Ok(Some(Choice::Custom)) = Choice::recorded(dir) {
+        let dir = dir.display();
+        return invalid(format!(
+            "{dir} keeps its state in an application's own store"
+        ));
+    }
     if !store.join("identity").exists() && DataDir::has_own(dir, CLUSTER_ID_FILE) {
         let store = store.display();
         let message = format!(

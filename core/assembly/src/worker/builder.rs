@@ -553,6 +553,7 @@ impl Builder {
     pub fn for_command_line(mut self) -> Self {
         self.settings.prefers_standard_port = true;
         self.settings.ignores_inapplicable = true;
+        self.settings.records_own_parts = true;
         self
     }
 

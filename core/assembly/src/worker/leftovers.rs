@@ -12,14 +12,20 @@ use luthier_devices::DraDrivers;
 use luthier_env::{Env, error_chain};
 use luthier_kubelet::Kubelet;
 use luthier_plugins::{CSI_PLUGIN, DRA_PLUGIN, Watcher};
+use luthier_runtime::ContainerRuntime;
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
-pub(super) async fn terminate(env: &Env, data: &DataDir, limit: Duration) -> Result<(), Error> {
+pub(super) async fn terminate(
+    env: &Env,
+    data: &DataDir,
+    limit: Duration,
+    own_runtimes: &[Arc<dyn ContainerRuntime>],
+) -> Result<(), Error> {
     let root = data.join(KUBELET_DIR);
     if !root.join("pods").is_dir() || data.is_foreign("agent/pods") {
         return Ok(());
     }
-    let Some(reopened) = runtime::recorded::open(env, data).await? else {
+    let Some(reopened) = runtime::recorded::open(env, data, own_runtimes).await? else {
         return Ok(());
     };
 

@@ -42,6 +42,7 @@ use luthier_net_kube::{
     UnenforcedPolicies,
 };
 use luthier_net_node::mesh_status;
+pub(super) use own::Installed;
 use std::{
     net::{IpAddr, Ipv4Addr},
     ops::RangeInclusive,
@@ -67,7 +68,7 @@ const NETWORK_ISOLATED: &str = "PodNetworkIsolated";
 #[derive(Debug)]
 pub(super) struct Network {
     pods: Option<PodNetwork>,
-    own: own::Installed,
+    own: Installed,
     /// The node's conditions other than the kubelet's, which one of `loops` publishes.
     pub(super) conditions: NodeConditions,
     loops: Loops,
@@ -411,7 +412,7 @@ impl Network {
         }
         Ok(Self {
             pods,
-            own: own::Installed::of(settings),
+            own: Installed::of(settings),
             conditions,
             loops: Loops::spawn(env, "network", runner),
             relays: None,

@@ -36,7 +36,7 @@ pub(super) async fn purge(env: &Env, data: &DataDir, runtimes: &Runtimes) -> Res
         None => Ok(()),
     };
     for own in &runtimes.own {
-        containers = containers.and(remove_sandboxes(&**own).await.map_err(containers_error));
+        containers = containers.and(remove_sandboxes(&**own).await);
     }
     let volumes = if data.is_foreign(KUBELET_DIR) {
         Ok(())
@@ -56,6 +56,9 @@ pub(super) async fn purge(env: &Env, data: &DataDir, runtimes: &Runtimes) -> Res
     containers?;
     volumes?;
     network?;
+    if !runtime::record::own_parts(data).is_empty() {
+        runtime::record::remove(data)?;
+    }
     if let Some(run_dir) = run_dir
         && let Err(e) = std::fs::remove_dir(&run_dir)
         && e.kind() != std::io::ErrorKind::NotFound
@@ -114,12 +117,12 @@ fn failed(what: &str, error: &dyn std::error::Error) -> Error {
     Error::message(ErrorKind::Runtime, message)
 }
 
-async fn remove_sandboxes(runtime: &dyn ContainerRuntime) -> luthier_runtime::Result<()> {
+pub(super) async fn remove_sandboxes(runtime: &dyn ContainerRuntime) -> Result<(), Error> {
     let mut result = Ok(());
-    for pod in runtime.views().await? {
+    for pod in runtime.views().await.map_err(containers_error)? {
         for sandbox in &pod.sandboxes {
             result = result.and(runtime.remove_sandbox(&sandbox.id).await);
         }
     }
-    result
+    result.map_err(containers_error)
 }

@@ -11,10 +11,11 @@ pub use choice::{BuiltInRuntime, RuntimeKind};
 use super::{
     Context,
     network::Network,
+    own_leftovers,
     settings::{RuntimeChoice, Settings, invalid},
 };
 use crate::{DataDir, Error, ErrorKind};
-use luthier_env::{Rights, error_chain};
+use luthier_env::{Right, Rights, error_chain};
 use luthier_runtime::{ContainerRuntime, NetworkOwner, ProcessOptions, ProcessRuntime, Router};
 use std::sync::Arc;
 
@@ -81,7 +82,7 @@ fn named_built_ins(settings: &Settings) -> impl Iterator<Item = BuiltInRuntime> 
 
 /// Fails if the settings leave out a runtime that may still hold pods of this data directory.
 pub(super) fn check_record(settings: &Settings, data: &DataDir) -> Result<(), Error> {
-    record::check(data, &built_ins(settings))
+    record::check(data, &built_ins(settings), &own_leftovers::names(settings))
 }
 
 /// Opens the default runtime and those of the handlers, as one.
@@ -101,7 +102,11 @@ pub(super) async fn open(cx: &Context, network: &Network) -> Opened {
         }
         runtime = Arc::new(router);
     }
-    record::write(&cx.data, &built_ins(&cx.settings))?;
+    record::write(
+        &cx.data,
+        &built_ins(&cx.settings),
+        &own_leftovers::names(&cx.settings),
+    )?;
     Ok(runtime)
 }
 
@@ -218,11 +223,16 @@ async fn open_local(cx: &Context, kind: RuntimeKind, attached: bool) -> Opened {
             "`with_network` requires network namespaces, which are not allowed here",
         ));
     }
-    if !Rights::probe().is_root() {
+    let rights = Rights::probe();
+    if !rights.is_root() {
         settings.note(
             "not root: container images cannot run. Pods run host programs (image: host:/path), \
              and limits apply per process",
         );
+    } else if let Err(missing) = rights.require(Right::Namespaces) {
+        settings.note(format!(
+            "container images require {missing}. Pods run host programs (image: host:/path)"
+        ));
     } else if settings.runtime.is_none() && !cfg!(feature = "oci") {
         settings.note(
             "without the feature `oci` of luthier, container images cannot run. Pods run host \

@@ -142,6 +142,8 @@ pub(super) struct Settings {
     pub(super) prefers_standard_port: bool,
     /// Whether the runtime's settings are ignored, and not rejected, where they cannot apply.
     pub(super) ignores_inapplicable: bool,
+    /// Whether the record of runtimes also names an own runtime and an own network.
+    pub(super) records_own_parts: bool,
 }
 
 impl Settings {

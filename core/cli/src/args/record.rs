@@ -59,7 +59,7 @@ impl Record {
 
         // Not fatal: on a full disk, only a running node can free space.
         if let Err(error) = DataDir::write_own(data_dir, FILE, &format!("{record:#}\n")) {
-            tracing::warn!("cannot record the flags: {error}");
+            warn!("cannot record the flags: {error}");
         }
     }
 
@@ -115,7 +115,7 @@ pub(crate) fn save_servers(data_dir: &Path, urls: &str) {
     if urls.trim_start().starts_with("https://")
         && let Err(error) = DataDir::write_own(data_dir, SERVERS_FILE, urls)
     {
-        tracing::warn!("cannot record --server for the next start: {error}");
+        warn!("cannot record --server for the next start: {error}");
     }
 }
 

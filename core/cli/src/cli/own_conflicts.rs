@@ -2,7 +2,7 @@
 
 use crate::{
     Failure,
-    args::{Node, Server, install::Role},
+    args::{NetworkKind, Node, Server, install::Role},
     cli::Command,
     own_parts::OwnParts,
 };
@@ -31,6 +31,15 @@ impl Command {
         }
         if parts.runtime.is_some() {
             faults.extend(refuse("runtime", &runtime_flags(node)));
+        }
+        if parts.network.is_some() {
+            // The other kinds only say whether the rest of the built-in network runs.
+            let kinds = [NetworkKind::Bridge, NetworkKind::Macvlan, NetworkKind::Cni];
+            let is_plugin = node
+                .network
+                .network
+                .is_some_and(|kind| kinds.contains(&kind));
+            faults.extend(refuse("network plugin", &[("network", is_plugin)]));
         }
         faults
     }
@@ -74,6 +83,7 @@ fn refuse(part: &str, flags: &[(&str, bool)]) -> Vec<Failure> {
 #[cfg(test)]
 mod tests {
     use crate::{Cli, invocation::Invocation};
+    use luthier_net::Simulated;
     use luthier_runtime::ProcessRuntime;
     use luthier_store::MemoryStore;
 
@@ -88,6 +98,7 @@ mod tests {
     fn flags_of_a_replaced_part_are_refused_by_name() {
         let store = Cli::new().with_store(async |env, _| Ok(MemoryStore::new(&env)));
         let runtime = Cli::new().with_runtime::<ProcessRuntime>(async |_, _| Err("unused".into()));
+        let network = Cli::new().with_network::<Simulated>(async |_, _| Err("unused".into()));
 
         for (program, other, command, flag, value) in [
             (&store, &runtime, "up", "--store", "=memory"),
@@ -99,6 +110,7 @@ mod tests {
                 "--quota-backend-bytes",
                 "=100000000",
             ),
+            (&network, &store, "install server", "--network", "=bridge"),
             (&runtime, &store, "up", "--runtime", "=process"),
             (&runtime, &store, "agent", "--host-programs", "=false"),
             (&runtime, &store, "doctor", "--docker", ""),

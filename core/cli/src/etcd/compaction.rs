@@ -51,7 +51,7 @@ impl Compactor {
     pub(super) async fn run(mut self, env: Env, store: Arc<dyn Store>) {
         loop {
             if let Err(error) = self.step(&*store).await {
-                tracing::warn!("automatic compaction failed: {error}");
+                warn!("automatic compaction failed: {error}");
             }
             env.sleep(self.interval).await;
         }

@@ -75,7 +75,7 @@ pub(super) fn check_runtime_config(entries: &[(String, bool)], api: &ApiServer) 
 
     for (key, is_on) in entries {
         if is_on && !kinds.iter().flatten().any(|known| known == key) {
-            tracing::warn!("--runtime-config: {key} is not served");
+            warn!("--runtime-config: {key} is not served");
         }
     }
     Ok(())

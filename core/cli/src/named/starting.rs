@@ -12,7 +12,7 @@ pub(crate) fn mark(cluster: &Cluster) -> Option<File> {
         .create(true)
         .open(cluster.log());
     log.and_then(|log| log.lock().map(|()| log))
-        .inspect_err(|why| tracing::warn!("cannot lock {}: {why}", cluster.log().display()))
+        .inspect_err(|why| warn!("cannot lock {}: {why}", cluster.log().display()))
         .ok()
 }
 

@@ -14,18 +14,29 @@ fn own_parts_run_a_pod_which_down_removes_after_a_kill() {
     lab.sh(r#"
         test ! -e node-0/store
         (kubectl create configmap reserved 2>&1 || true) | grep 'this name is reserved'
-        pod lasting a "echo \$\$\$\$ >$HOME/pid; exec sleep 1000"
+        pod lasting a "trap \": >$HOME/asked; exit\" TERM; echo \$\$\$\$ >$HOME/pid; sleep 1000 & wait"
         eventually test -s pid
         test -n "$(ls node-0/own)"
         test "$(cat node-0/own-network)" = open
     "#);
     drop(server);
 
+    // The example has the built-in runtime, as `luthier` does.
+    let other = env!("CARGO_BIN_EXE_own-cluster");
+    let refusal = lab.sh(&format!("! {other} down -d node-0 2>&1"));
+    assert!(refusal.contains("with its own runtime"), "{refusal}");
+
     lab.sh(r#"
         kill -0 "$(cat pid)"
         own down -d node-0
         eventually test ! -e "/proc/$(cat pid)/cwd"
+        test -e asked
         test "$(cat node-0/own-network)" = removed
+
+        # Nothing is left, so the parts are not opened again.
+        rm node-0/own-network
+        own down -d node-0
+        test ! -e node-0/own-network
     "#);
 }
 

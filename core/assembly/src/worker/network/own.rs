@@ -142,7 +142,7 @@ pub(super) async fn start_alone(
 
 /// The embedder's parts whose changes no purge can revert.
 #[derive(Debug)]
-pub(super) struct Installed {
+pub(in crate::worker) struct Installed {
     /// Whether the plugin, or a wrapper around it, is the embedder's.
     pub(super) has_plugin: bool,
     pub(super) services: Option<Arc<dyn ServiceDataplane>>,
@@ -152,7 +152,7 @@ pub(super) struct Installed {
 }
 
 impl Installed {
-    pub(super) fn of(settings: &Settings) -> Self {
+    pub(in crate::worker) fn of(settings: &Settings) -> Self {
         let parts = &settings.parts;
         let is_wrapped = parts.ipam.is_some() || !parts.network_wrappers.is_empty();
         Self {
@@ -164,8 +164,16 @@ impl Installed {
         }
     }
 
+    /// Returns whether [`tear_down`](Self::tear_down) has nothing to do.
+    pub(in crate::worker) fn is_empty(&self) -> bool {
+        self.services.is_none()
+            && self.announcer.is_none()
+            && self.overlay.is_none()
+            && self.policies.is_none()
+    }
+
     /// Lets each part but the plugin revert its changes, and returns the first failure.
-    pub(super) async fn tear_down(&self) -> Result<()> {
+    pub(in crate::worker) async fn tear_down(&self) -> Result<()> {
         let mut result = Ok(());
         if let Some(announcer) = &self.announcer {
             result = result.and(announcer.announce(&BTreeSet::new()).await);

@@ -16,7 +16,11 @@ pub(in crate::worker) struct Reopened {
 }
 
 /// Opens the runtimes that may hold pods, as one. Those that fail are logged and left out.
-pub(in crate::worker) async fn open(env: &Env, data: &DataDir) -> Result<Option<Reopened>, Error> {
+pub(in crate::worker) async fn open(
+    env: &Env,
+    data: &DataDir,
+    own: &[Arc<dyn ContainerRuntime>],
+) -> Result<Option<Reopened>, Error> {
     // A start refuses such a file, so it came after the purge.
     if data.is_foreign("runtimes") {
         return Ok(None);
@@ -30,30 +34,45 @@ pub(in crate::worker) async fn open(env: &Env, data: &DataDir) -> Result<Option<
         names.push("local".to_owned());
     }
 
-    let mut router: Option<Router> = None;
-    let mut missing = names.len();
+    names.retain(|name| name != record::OWN_NETWORK);
+    names.retain(|name| name != record::OWN_RUNTIME || own.is_empty());
+
+    let mut opened = Vec::from_iter(own.iter().cloned());
+    let mut is_complete = true;
     for name in names {
         match env.timeout(OPEN_TIMEOUT, open_one(env, data, &name)).await {
             Ok(Ok(runtime)) => {
-                missing -= 1;
-                router = Some(match router {
-                    Some(router) => router.with_handler(name, runtime).map_err(start_error)?,
-                    None => Router::new(runtime),
-                });
+                opened.push(runtime);
+                continue;
             }
             Ok(Err(error)) => warn!("the pods in `{name}` get no grace period: {error}"),
             Err(_) => warn!("the pods in `{name}` get no grace period: it does not respond"),
         }
+        is_complete = false;
     }
-    Ok(router.map(|router| Reopened {
+
+    let mut opened = opened.into_iter();
+    let Some(mut router) = opened.next().map(Router::new) else {
+        return Ok(None);
+    };
+    // No pod is created, so the handlers' names only have to differ.
+    for (number, runtime) in opened.enumerate() {
+        router = router
+            .with_handler(number.to_string(), runtime)
+            .map_err(start_error)?;
+    }
+    Ok(Some(Reopened {
         runtime: Arc::new(router),
-        is_complete: missing == 0,
+        is_complete,
     }))
 }
 
 async fn open_one(env: &Env, data: &DataDir, name: &str) -> Opened {
     if name == "local" {
         return open_local(env, data).await;
+    }
+    if name == record::OWN_RUNTIME {
+        return Err(Error::message(ErrorKind::Config, "another program has it"));
     }
     match name.parse::<BuiltInRuntime>()? {
         #[cfg(feature = "cri")]
