@@ -17,7 +17,8 @@
 //! ```
 //!
 //! `v1_36` selects the version of [`k8s_openapi`], which this module re-exports with [`kube`]. Leave
-//! it out if you depend on that crate yourself.
+//! it out if you depend on that crate yourself. The feature `cluster` builds only for Linux. This
+//! first program needs no more than the default features, which also build for macOS.
 //!
 //! This program starts a control plane with a rule of its own, and tries the rule. All state is in
 //! memory, and no port is opened.
@@ -56,7 +57,7 @@
 //!
 //! # A cluster that runs pods
 //! This one keeps its state in `./data`, serves `kubectl --kubeconfig data/kubeconfig`, and has a
-//! node until Ctrl-C. It needs Linux but no root, since its pods are programs of the host, with
+//! node until Ctrl-C. It needs no root, since its pods are programs of the host, with
 //! images such as `host:/bin/sleep`. [`RuntimeKind`] and [`NetworkKind`] have the kinds for
 //! containers with addresses of their own.
 //!

@@ -30,8 +30,9 @@
 //! # Caveats
 //! Before Linux 5.6, only [`remove()`] recognizes a bind mount from the same file system.
 //!
-//! Other systems run no pods. There [`remove()`] is that of `std`, and the other functions fail
-//! with `Unsupported` or do not exist.
+//! Other systems run no pods. There [`remove()`] is built on that of `std`, so the first guarantee
+//! holds only for a tree that no process changes. The other functions fail with `Unsupported` or
+//! do not exist.
 //!
 //! # Bounds
 //! | what | bound | at the bound |
@@ -57,6 +58,8 @@ mod prune;
 mod regular;
 #[cfg(target_os = "linux")]
 mod remove;
+#[cfg(any(test, not(target_os = "linux")))]
+mod remove_with_std;
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests;
@@ -74,9 +77,11 @@ pub use mounts::{Mount, MountTable};
 pub use prune::{final_name, remove_matching, remove_special_files};
 pub use regular::open_regular;
 #[cfg(not(target_os = "linux"))]
+pub use remove_with_std::remove;
+#[cfg(not(target_os = "linux"))]
 pub use without_linux::{
-    attributes, copy, copy_data, is_mount_point, is_shared_with_group, remove, share_with_group,
-    usage, walk, walk_across_mounts,
+    attributes, copy, copy_data, is_mount_point, is_shared_with_group, share_with_group, usage,
+    walk, walk_across_mounts,
 };
 #[cfg(target_os = "linux")]
 pub use {

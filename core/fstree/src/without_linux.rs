@@ -6,22 +6,6 @@ use crate::{
 };
 use std::{fs, io, path::Path};
 
-/// Removes a file, a link, or a directory with its content, if it exists.
-///
-/// # Errors
-/// Returns the first file system error.
-#[allow(clippy::disallowed_methods, reason = "no pod has shaped a tree here")]
-pub fn remove(path: impl AsRef<Path>) -> io::Result<()> {
-    // A trailing `/` or `/.` would make a symbolic link resolve.
-    let path = path.as_ref().components().as_path();
-    match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
-}
-
 /// Fails, because it needs Linux.
 pub fn walk(root: &Path, _: impl FnMut(Event<'_>) -> io::Result<Next>) -> io::Result<()> {
     needs_linux("walking", root)

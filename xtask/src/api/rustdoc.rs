@@ -108,8 +108,10 @@ fn features(package: &Value) -> BTreeMap<String, Vec<String>> {
     let features = package["features"].as_object().into_iter().flatten();
     let with_enabled = features.map(|(name, entries)| {
         let entries = entries.as_array().into_iter().flatten();
-        // Which dependencies a feature needs is private.
-        let own = entries.filter_map(|entry| entry.as_str().filter(|e| !e.contains([':', '/'])));
+        // Which dependencies a feature needs is private. But users see the items that it enables in
+        // Luthier's other crates.
+        let is_public = |entry: &&str| entry.starts_with("luthier-") || !entry.contains([':', '/']);
+        let own = entries.filter_map(Value::as_str).filter(is_public);
         let mut own = Vec::from_iter(own.map(str::to_owned));
         own.sort();
         (name.clone(), own)

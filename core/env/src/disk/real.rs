@@ -30,7 +30,11 @@ impl RealDisk {
         system::create_private_directory(&path)?;
         for parent in missing.iter().filter_map(|p| p.parent()) {
             // Sync the parent, or a power loss could drop the new directory and its content.
-            system::sync_directory(parent)?;
+            match system::sync_directory(parent) {
+                // Windows lets a user create `C:\data`, but not open `C:\` for a flush.
+                Err(e) if cfg!(windows) && e.kind() == io::ErrorKind::PermissionDenied => {}
+                synced => synced?,
+            }
         }
         Ok(Self {
             path,
