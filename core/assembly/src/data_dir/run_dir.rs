@@ -11,6 +11,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The parent of root's run directories, which no variable changes.
+const OF_ROOT: &str = "/run/luthier";
+
 impl DataDir {
     /// Creates and returns the directory for sockets, whose paths are limited to 108 bytes. It is
     /// named after the ID, because one machine may run several clusters.
@@ -23,7 +26,7 @@ impl DataDir {
             return Ok(dir.to_owned());
         }
         let dir = match std::env::var_os("XDG_RUNTIME_DIR") {
-            _ if is_root => Path::new("/run/luthier").join(&self.id),
+            _ if is_root => Path::new(OF_ROOT).join(&self.id),
             Some(base) => Path::new(&base).join("luthier").join(&self.id),
             None => run_dir_in_temp(&std::env::temp_dir(), user, &self.id)?,
         };
@@ -67,7 +70,7 @@ fn run_dir_in_temp(temp: &Path, user: Uid, id: &str) -> Result<PathBuf, Error> {
 }
 
 fn run_dir_error(dir: &Path, error: &dyn Display) -> Error {
-    let remedy = if crate::rootless::is_machine_root() {
+    let remedy = if dir.starts_with(OF_ROOT) {
         ""
     } else {
         ": set XDG_RUNTIME_DIR to a writable directory that you own"
