@@ -121,35 +121,18 @@ fn register(cluster: &Cluster, args: &Create, parts: &OwnParts) -> Outcome<File>
 async fn start(env: &Env, args: &Start, parts: &OwnParts) -> Outcome {
     let cluster = Cluster::find(&args.name)?;
     let _lock = lock(&cluster)?;
-    record_program(&cluster, parts)?;
     let destination = Destination::choose(args.kubeconfig.as_deref(), &cluster.record()?)?;
     destination.check(&cluster)?;
 
     let started = process::start(env, &cluster, args.wait, &shutdown_signal(env), parts).await;
     started.context(format!("cannot start the cluster {}", cluster.name))?;
+    cluster.save(&Record {
+        program: parts.program_name(),
+        ..cluster.record()?
+    })?;
     destination.add(env, &cluster).await?;
     announce_start(&cluster, &destination, args);
     Ok(())
-}
-
-/// Records the program that starts a cluster. Fails if the cluster would lose all parts of the last
-/// one, such as its admission rules.
-fn record_program(cluster: &Cluster, parts: &OwnParts) -> Outcome {
-    let mut record = cluster.record()?;
-    match (&record.program, parts.program_name()) {
-        (Some(program), None) => Err(format!(
-            "the cluster {name} was started by {program}, which has parts of its own: run \
-             `{program} cluster start {name}`, or remove \"program\" from {} to do without them",
-            cluster.record_file().display(),
-            name = cluster.name,
-        )
-        .into()),
-        (last, program) if *last == program => Ok(()),
-        (_, program) => {
-            record.program = program;
-            cluster.save(&record)
-        }
-    }
 }
 
 fn announce_start(cluster: &Cluster, destination: &Destination, args: &Start) {
@@ -298,36 +281,5 @@ fn lock(cluster: &Cluster) -> Outcome<File> {
         )
         .into()),
         Err(TryLockError::Error(error)) => Err(error).context(cluster.folder.display()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Cli;
-
-    #[test]
-    fn cluster_of_a_program_with_parts_is_not_started_without_any() {
-        let dir = tempfile::tempdir().unwrap();
-        let cluster = Cluster {
-            name: "dev".to_owned(),
-            folder: dir.path().to_owned(),
-        };
-        let plain = OwnParts::default();
-        let own = Cli::new().with_worker(|builder| builder).program.parts;
-
-        cluster.save(&Record::default()).unwrap();
-        record_program(&cluster, &plain).unwrap();
-        record_program(&cluster, &own).unwrap();
-        record_program(&cluster, &plain).unwrap_err();
-
-        let record = Record {
-            program: Some("acme".to_owned()),
-            ..Record::default()
-        };
-        cluster.save(&record).unwrap();
-        let refusal = record_program(&cluster, &plain).unwrap_err().to_string();
-        assert!(refusal.contains("`acme cluster start dev`"), "{refusal}");
-        record_program(&cluster, &own).unwrap();
     }
 }

@@ -83,7 +83,7 @@ impl Cli {
     /// Adds a filter or a score to the default plugins of every scheduling profile.
     ///
     /// A `--scheduler-config` file can give the plugin `name` arguments and a weight, or disable
-    /// it. `make` gets those arguments, or null. See [`Configuration::with_default_plugin`].
+    /// it. `make` gets those arguments, or null.
     pub fn with_scheduler_plugin(
         mut self,
         name: &str,
@@ -113,7 +113,7 @@ impl Cli {
         self
     }
 
-    /// Changes the control plane's builder, after the flags have been applied to it. Calls add up.
+    /// Changes the [control plane's builder](Builder), after the flags have been applied to it. Calls add up.
     ///
     /// Use it for [`Builder::with_loop`], [`Builder::admit`], [`Builder::mutate`],
     /// [`Builder::with_api`] and [`Builder::with_store_wrapper`]. The store and the scheduler
@@ -126,7 +126,7 @@ impl Cli {
         self
     }
 
-    /// Changes the builder of each node, after the flags have been applied to it. Calls add up.
+    /// Changes the [builder of each node](worker::Builder), after the flags have been applied to it. Calls add up.
     ///
     /// Use it for [`with_runtime_wrapper`](worker::Builder::with_runtime_wrapper),
     /// [`with_image_wrapper`](worker::Builder::with_image_wrapper) and

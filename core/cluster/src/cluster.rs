@@ -3,12 +3,13 @@
 //! A [`ControlPlane`] is the API server with the controllers and the scheduler, and a [`Worker`] is
 //! a node. Their builders take your own store, scheduler, control loops, admission rules, container
 //! runtime and network. With the feature `cli`, [`Cli`] is the whole `luthier` command line as a
-//! library, and takes the same parts.
+//! library, and takes the same parts. [Tasks](#tasks) says which item does what.
 //!
 //! # A first program
 //! ```toml
 //! [dependencies]
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tracing-subscriber = "0.3"
 //!
 //! [dependencies.luthier]
 //! path = "../luthier/core/cluster"
@@ -16,7 +17,7 @@
 //! features = ["cluster", "v1_36"]
 //! ```
 //!
-//! `v1_36` selects the version of [`k8s_openapi`], which this module re-exports with [`kube`]. Leave
+//! `v1_36` selects the version of `k8s_openapi`, which this module re-exports with `kube`. Leave
 //! it out if you depend on that crate yourself. The feature `cluster` builds only for Linux. This
 //! first program needs no more than the default features, which also build for macOS.
 //!
@@ -69,6 +70,9 @@
 //!     // This comes first, because each pod starts this program again as its shim.
 //!     run_if_asked();
 //!
+//!     // Failures that are retried are only logged.
+//!     tracing_subscriber::fmt::init();
+//!
 //!     tokio::runtime::Runtime::new()?.block_on(async {
 //!         let cluster = ControlPlane::builder(Env::real())
 //!             .data_dir("data")
@@ -80,6 +84,7 @@
 //!             .local_worker("node-1")
 //!             .with_built_in_runtime(RuntimeKind::Process.into())
 //!             .with_network_kind(NetworkKind::Host)
+//!             .with_kubelet_address([127, 0, 0, 1])
 //!             .start()
 //!             .await?;
 //!
@@ -98,7 +103,8 @@
 //! | add a server or a node on another machine | [`Builder::join`], [`Worker::builder`], [`JoinToken`] |
 //! | run containers without root | [`DataDir::enter_namespaces`] |
 //! | reject or change objects | [`Builder::admit`], [`Builder::mutate`] |
-//! | run a controller inside the control plane | [`Builder::with_loop`], and [`operator`](crate::operator) |
+//! | run a controller inside the control plane | [`Builder::with_loop`], [`Controller`]; this feature includes all of [`operator`](crate::operator) |
+//! | set the limits and the eviction of a node | [`WorkerBuilder::with_kubelet`], [`kubelet::KubeletOptions`] |
 //! | add a scheduler or its plugins | [`Builder::with_scheduler`], [`Profiles`] |
 //! | keep the state in etcd, or in a store of your own | [`Builder::with_datastore`], [`Builder::with_store`] |
 //! | use a runtime or a network of your own | [`WorkerBuilder::with_runtime`], [`WorkerBuilder::with_network`] |
@@ -122,7 +128,7 @@
 pub use async_trait::async_trait;
 #[cfg(feature = "api")]
 #[doc(inline)]
-pub use luthier_apiserver::{AdmissionHook, AdmissionRequest, Denial};
+pub use luthier_apiserver::{AdmissionHook, AdmissionRequest, Denial, Identity, Operation};
 #[cfg(feature = "server")]
 #[doc(inline)]
 pub use luthier_assembly::admin;
@@ -159,10 +165,12 @@ pub use luthier_commands::Cli;
 #[doc(inline)]
 pub use luthier_controllers::Options as ControllerOptions;
 #[doc(inline)]
+pub use luthier_core::{ControlLoop, Next};
+#[doc(inline)]
 pub use luthier_env::{Env, error_chain};
 #[cfg(feature = "operator")]
 #[doc(inline)]
-pub use luthier_kube::shutdown_signal;
+pub use luthier_kube::{Controller, Parts, ReconcileResult, Writer, shutdown_signal};
 #[cfg(feature = "kubelet")]
 #[doc(inline)]
 pub use luthier_kubelet::Builder as KubeletBuilder;

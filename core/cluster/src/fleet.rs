@@ -2,15 +2,20 @@
 //!
 //! A *fleet* has servers, which store each *work* and bind it to an agent, and agents, which run it.
 //! You write a [`Spec`], which describes one work, and a [`Driver`], which runs it on a machine.
-//! Luthier adds replication, scheduling, restarts and TLS.
+//! Luthier adds replication, scheduling, restarts and TLS. [Tasks](#tasks) says which item does what.
 //!
 //! # A first program
 //! ```toml
 //! [dependencies]
-//! luthier = { path = "../luthier/core/cluster", default-features = false, features = ["fleet"] }
 //! serde = { version = "1", features = ["derive"] }
 //! tempfile = "3"
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tracing-subscriber = "0.3"
+//!
+//! [dependencies.luthier]
+//! path = "../luthier/core/cluster"
+//! default-features = false
+//! features = ["fleet"]
 //! ```
 //!
 //! On Apple silicon, the build needs a protoc 3.x on `PATH`.
@@ -59,6 +64,9 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     // Failures that are retried are only logged.
+//!     tracing_subscriber::fmt::init();
+//!
 //!     let env = Env::real();
 //!     let state = tempfile::tempdir()?;
 //!     let machine = |name: &str| Machine::real(&env, state.path().join(name));
@@ -85,8 +93,10 @@
 //!
 //! # A first test
 //! ```toml
-//! [dev-dependencies]
-//! luthier = { path = "../luthier/core/cluster", default-features = false, features = ["testing"] }
+//! [dev-dependencies.luthier]
+//! path = "../luthier/core/cluster"
+//! default-features = false
+//! features = ["testing"]
 //! ```
 //!
 //! With [`testing`], the same code runs on simulated machines in virtual time, and a seed always
@@ -130,7 +140,8 @@
 //! |---|---|---|
 //! | choose where a work runs | [`Spec::describe`], [`NodeSelector`], [`Agent::with_label`] | |
 //! | restart a work, or give it a deadline | [`Spec::policy`], [`Policy`] | |
-//! | change, follow or delete work | [`Client::update`], [`Client::watch`], [`Client::delete`] | |
+//! | change or delete work | [`Client::update`], [`Client::delete`] | |
+//! | follow all work | [`Client::watch`], then [`Cache::list`], or [`Cache::subscribe`] for a `futures` stream of [`Delta`] | |
 //! | pass logs or commands through to a run | [`Driver::open`], [`Client::open`] | |
 //! | run three or five servers | [`ServerBuilder::with_join`] | |
 //! | back up and restore the servers | [`Backups`], [`Server::restore`] | |
@@ -151,7 +162,7 @@
 #[doc(inline)]
 pub use async_trait::async_trait;
 #[doc(inline)]
-pub use luthier_core::{Cache, ControlLoop, Ctx, Next, Sources};
+pub use luthier_core::{Cache, ControlLoop, Ctx, Delta, Next, Sources};
 #[doc(inline)]
 pub use luthier_env::{Env, Task, error_chain};
 #[cfg(feature = "fleet")]

@@ -10,8 +10,7 @@
 //! | run a cluster inside your program, with parts of your own | [`cluster`] | `cluster` |
 //!
 //! Set `default-features = false`, and name the one feature. Add `testing` for your tests. The
-//! feature `cli` adds [`cluster::Cli`], the whole `luthier` command line as a library. On these pages,
-//! a name in brackets belongs to a feature that is off in your build.
+//! feature `cli` adds [`cluster::Cli`], the whole `luthier` command line as a library.
 //!
 //! # The five traits
 //! All three are built from the same traits, and take implementations of your own. No trait has a
@@ -39,6 +38,10 @@
 //! # Everything else
 //! [`crates`] has the crates behind these modules, and the features that select single parts. The
 //! manual is in `docs` of the repository.
+//!
+//! An item's example may import from the crate that defines it, such as `luthier_sched::PodInfo`.
+//! Take that name from your module instead. A name in brackets, or a link that leads nowhere, belongs
+//! to a feature that is off in your build, or to a crate that `cargo doc --no-deps` has left out.
 
 // The pages link to the items of every feature.
 #![cfg_attr(not(feature = "full"), allow(rustdoc::broken_intra_doc_links))]

@@ -2,19 +2,24 @@
 //!
 //! You write a function that reconciles one object. A [`Controller`] calls it whenever the object
 //! or one of its children changes, and an [`Operator`] runs your controllers, with their
-//! definitions, caches, election and probes. The client and the objects are those of [`kube`] and
-//! [`k8s_openapi`].
+//! definitions, caches, election and probes. The client and the objects are those of the crates
+//! `kube` and `k8s-openapi`. [Tasks](#tasks) says which item does what.
 //!
 //! # A first program
 //! ```toml
 //! [dependencies]
-//! luthier = { path = "../luthier/core/cluster", default-features = false, features = ["operator"] }
 //! k8s-openapi = { version = "0.29", features = ["v1_36"] }
 //! kube = { version = "5.3", features = ["derive", "runtime"] }
 //! schemars = "1"
 //! serde = { version = "1", features = ["derive"] }
 //! serde_json = "1"
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tracing-subscriber = "0.3"
+//!
+//! [dependencies.luthier]
+//! path = "../luthier/core/cluster"
+//! default-features = false
+//! features = ["operator"]
 //! ```
 //!
 //! This operator defines the kind Site, and keeps a ConfigMap for each. It runs against the cluster
@@ -49,6 +54,9 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     // Failures that are retried are only logged.
+//!     tracing_subscriber::fmt::init();
+//!
 //!     let client = kube::Client::try_default().await?;
 //!     let stop = luthier::operator::shutdown_signal();
 //!     operator(Env::real(), client).run_until(stop).await?;
@@ -72,8 +80,10 @@
 //!
 //! # A first test
 //! ```toml
-//! [dev-dependencies]
-//! luthier = { path = "../luthier/core/cluster", default-features = false, features = ["testing"] }
+//! [dev-dependencies.luthier]
+//! path = "../luthier/core/cluster"
+//! default-features = false
+//! features = ["testing"]
 //! ```
 //!
 //! A [`TestCluster`](testing::TestCluster) is the real API server in virtual time, so you need no
@@ -147,7 +157,7 @@ pub use async_trait::async_trait;
 #[doc(inline)]
 pub use luthier_assembly::{connect, parse_kubeconfig, read_kubeconfig};
 #[doc(inline)]
-pub use luthier_core::{Cache, ControlLoop, Ctx, Next, Options, Sources};
+pub use luthier_core::{Cache, ControlLoop, Ctx, Delta, Next, Options, Sources};
 #[doc(inline)]
 pub use luthier_env::{Env, error_chain};
 #[doc(inline)]

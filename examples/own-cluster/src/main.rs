@@ -9,8 +9,9 @@
 //! ```
 
 use luthier::cluster::k8s_openapi::api::core::v1::{ConfigMap, Service};
-use luthier::cluster::{Cli, SchedulerPlugin, async_trait};
-use luthier::operator::{Controller, Next, ReconcileResult, Writer};
+use luthier::cluster::{
+    Cli, Controller, Next, ReconcileResult, SchedulerPlugin, Writer, async_trait,
+};
 use luthier::runtime::{
     self, ContainerConfig, ContainerId, ContainerRuntime, RuntimeWrapper, SandboxId,
 };

@@ -25,6 +25,8 @@ pub(crate) struct Record {
     pub(crate) flags: Flags,
     /// Whether a flag that is absent was not given. Earlier releases recorded only some.
     pub(crate) is_complete: bool,
+    /// The name of the program, if it has parts of its own.
+    pub(crate) program: Option<String>,
 }
 
 impl Record {
@@ -41,6 +43,19 @@ impl Record {
         Ok(record)
     }
 
+    /// Fails if `program` would lose all parts of the last start's, such as its admission rules.
+    pub(crate) fn check_program(&self, program: Option<&str>, data_dir: &Path) -> Outcome {
+        match (&self.program, program) {
+            (Some(last), None) => Err(format!(
+                "{} was last run by {last}, which has parts of its own: use that program, or \
+                 remove \"program\" from its {FILE} to do without them",
+                data_dir.display()
+            )
+            .into()),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the value of a flag that takes one.
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
         self.flags.get(name)?.first().map(String::as_str)
@@ -55,6 +70,7 @@ impl Record {
             "directory": data_dir.to_string_lossy(),
             "flags": kept,
             "others": others,
+            "program": self.program,
         });
 
         // Not fatal: on a full disk, only a running node can free space.
@@ -84,6 +100,7 @@ impl Record {
         let mut record = Self {
             flags,
             is_complete: others.is_some(),
+            program: json["program"].as_str().map(str::to_owned),
         };
         record.flags.extend(others.unwrap_or_default());
         let here = data_dir.canonicalize().context(data_dir.display())?;

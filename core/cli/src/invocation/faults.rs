@@ -166,7 +166,8 @@ impl<'a> Search<'a> {
         let matches = matches.map_err(Rejection::Usage)?;
         let mut cli = Root::from_arg_matches(&matches).map_err(Rejection::Usage)?;
 
-        let completed = resolver::complete(&mut cli, self.command, words, matches, notes);
+        let program = self.parts.program_name();
+        let completed = resolver::complete(&mut cli, self.command, words, matches, notes, program);
         let mut faults = Vec::from_iter(completed.err());
         faults.extend(cli.command.conflicts());
         faults.extend(cli.command.conflicts_with(self.parts));

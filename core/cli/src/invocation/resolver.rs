@@ -39,6 +39,7 @@ pub(super) fn complete(
     mut words: Vec<OsString>,
     mut matches: ArgMatches,
     notes: &mut Vec<String>,
+    program: Option<String>,
 ) -> Outcome {
     let has_api = server_of(cli).is_some();
     let has_node = server_of(cli).is_none_or(|server| !server.disable_agent);
@@ -50,6 +51,7 @@ pub(super) fn complete(
         Err(_) if node.forget_flags.iter().any(|name| name == ALL) => Record::default(),
         read => read?,
     };
+    last.check_program(program.as_deref(), &dir)?;
     if !has_api && let Some(urls) = record::servers(&dir)? {
         last.flags.insert("server".to_owned(), vec![urls]);
     }
@@ -76,7 +78,7 @@ pub(super) fn complete(
         *cli = Root::from_arg_matches(&matches).map_err(|e| cause(&e))?;
     }
     if let Some((node, _)) = node_of(cli) {
-        node.record = record;
+        node.record = Record { program, ..record };
     }
 
     if defaults < Defaults::V0_1_1 {
@@ -114,6 +116,7 @@ impl Start<'_> {
         let mut record = Record {
             flags: given.clone(),
             is_complete: true,
+            program: None,
         };
         let mut omitted = last.clone();
         omitted

@@ -128,3 +128,17 @@ fn invalid_peer_flags_are_rejected_with_the_reason() {
         assert_has(&dir.fails(&format!("{etcd} {flags}")), &[why]);
     }
 }
+
+#[test]
+fn data_directory_of_a_program_with_own_parts_is_not_started_without_them() {
+    let dir = Workdir::new();
+    dir.file("data/id", "0000002a");
+    dir.file("data/lock", "");
+    let record = r#"{ "version": 1, "directory": "/data", "flags": {}, "program": "acme" }"#;
+    dir.file("data/node-flags.json", record);
+
+    for command in ["up", "server", "agent --server https://127.0.0.1:1"] {
+        let error = dir.fails(&format!("{command} -d data"));
+        assert!(error.contains("was last run by acme"), "{command}: {error}");
+    }
+}

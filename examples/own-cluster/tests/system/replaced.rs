@@ -2,6 +2,7 @@
 
 use crate::lab::Lab;
 use luthier_lab::Daemon;
+use std::fs;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_replaced-parts");
 
@@ -38,6 +39,8 @@ fn own_parts_run_a_pod_which_down_removes_after_a_kill() {
         own down -d node-0
         test ! -e node-0/own-network
     "#);
+    let record = fs::read_to_string(lab.dir.path().join("node-0/node-flags.json")).unwrap();
+    assert!(record.contains(r#""program": "own""#), "{record}");
 }
 
 #[test]
