@@ -93,8 +93,11 @@ pub use {
     time_slice::TimeSlice,
 };
 
+// A module, because rustdoc would copy all of a re-exported tokio into the facade's pages.
 #[doc(hidden)]
-pub use tokio as __tokio;
+pub mod __tokio {
+    pub use tokio::select;
+}
 
 /// A biased `tokio::select!`: polls its branches in source order, so every run is deterministic.
 #[macro_export]
