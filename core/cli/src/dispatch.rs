@@ -179,7 +179,7 @@ async fn run(invocation: Invocation, parts: &OwnParts, commit: Option<&str>) -> 
         Command::Server(args) => up::serve(args, parts).await,
         Command::Agent(args) => agent::run(args, parts).await,
         Command::TestServer(args) => test_server::run(args, parts).await,
-        // Where it is supported, `main` runs it, since it has exit codes of its own.
+        // On Linux with glibc, `main` runs this command, which has its own exit codes.
         Command::Explore(_) => Err("explore needs a build for Linux with glibc".into()),
         Command::Envtest(args) => envtest::run(&args),
         Command::KubeApiserver(args) => kube_apiserver::run(*args).await,

@@ -3,7 +3,7 @@
 //! A [`ControlPlane`] is the API server with the controllers and the scheduler, and a [`Worker`] is
 //! a node. Their builders take your own store, scheduler, control loops, admission rules, container
 //! runtime and network. With the feature `cli`, [`Cli`] is the whole `luthier` command line as a
-//! library, and takes the same parts. [Tasks](#tasks) says which item does what.
+//! library, and takes the same parts. [Tasks](#tasks) lists the items by task.
 //!
 //! # A first program
 //! ```toml

@@ -2,7 +2,7 @@
 //!
 //! A *fleet* has servers, which store each *work* and bind it to an agent, and agents, which run it.
 //! You write a [`Spec`], which describes one work, and a [`Driver`], which runs it on a machine.
-//! Luthier adds replication, scheduling, restarts and TLS. [Tasks](#tasks) says which item does what.
+//! Luthier adds replication, scheduling, restarts and TLS. [Tasks](#tasks) lists the items by task.
 //!
 //! # A first program
 //! ```toml
@@ -75,7 +75,8 @@
 //!
 //!     let capacity = Resources::new(4_000, 8 << 30);
 //!     let agent = Agent::new(&machine("host-a"), "host-a", capacity, Hypervisor::default());
-//!     let (address, token) = (server.address(), server.token(Role::Agent));
+//!     let address = server.address();
+//!     let token = server.token(Role::Agent);
 //!     let agent = env.spawn("agent", async move { agent.run(&address, &token).await });
 //!
 //!     let token = server.token(Role::Client);

@@ -3,7 +3,7 @@
 //! You write a function that reconciles one object. A [`Controller`] calls it whenever the object
 //! or one of its children changes, and an [`Operator`] runs your controllers, with their
 //! definitions, caches, election and probes. The client and the objects are those of the crates
-//! `kube` and `k8s-openapi`. [Tasks](#tasks) says which item does what.
+//! `kube` and `k8s-openapi`. [Tasks](#tasks) lists the items by task.
 //!
 //! # A first program
 //! ```toml

@@ -123,7 +123,7 @@ impl Rights {
     /// belong to root, and the programs that a node starts do not inherit file capabilities.
     ///
     /// # Errors
-    /// What is missing. It is never "root" for root.
+    /// Returns the missing right. For root, that is always a capability.
     pub fn require(self, right: Right) -> Result<(), MissingRight> {
         let needed = right.capabilities();
         let lack = if !self.is_root {

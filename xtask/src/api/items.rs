@@ -133,7 +133,7 @@ impl<'a> Listing<'a> {
         let members = self.public(&block.items);
 
         let Some(implemented) = &block.trait_ else {
-            // The path says it all, unless the block is generic.
+            // The path identifies the block, unless that is generic.
             let scope = if subject == path {
                 String::new()
             } else {
@@ -337,7 +337,7 @@ fn ids(fields: &[Option<Id>]) -> Vec<Id> {
     fields.iter().flatten().copied().collect()
 }
 
-/// Returns the mark that says whether an implementation must define a member of its trait.
+/// Returns the mark of a trait's member: required of each implementation, or provided.
 fn duty(member: &Item) -> &'static str {
     let has_default = match &member.inner {
         ItemEnum::Function(function) => function.has_body,

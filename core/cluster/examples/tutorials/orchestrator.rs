@@ -45,7 +45,8 @@ impl Driver<Vm> for Hypervisor {
 
 fn start_agent(machine: &Machine, driver: &Hypervisor, server: &Server) -> Task<()> {
     let agent = Agent::new(machine, driver.host, Resources::new(4_000, 8 << 30), driver.clone());
-    let (address, token) = (server.address(), server.token(Role::Agent));
+    let address = server.address();
+    let token = server.token(Role::Agent);
     machine.env().spawn("agent", async move { agent.run(&address, &token).await.unwrap(); })
 }
 
