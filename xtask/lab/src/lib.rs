@@ -1,9 +1,10 @@
 //! Hosts in network namespaces, images made from this machine's programs, a registry,
-//! oversized requests, and polling.
+//! oversized requests, a browser, and polling.
 //!
 //! The end-to-end tests, the benchmarks and the conformance runner build their clusters from
 //! these. Nothing here has a route out of its namespaces, or changes the machine's own network.
 
+mod browser;
 mod cluster;
 pub mod containerd;
 pub mod damage;
@@ -24,6 +25,7 @@ mod user;
 pub mod wait;
 mod wireguard_go;
 
+pub use browser::Browser;
 pub use cluster::{Cluster, Families, Runtime};
 pub use extent::{FULL_RUN_VARIABLE, few_or_all};
 pub use image::Image;

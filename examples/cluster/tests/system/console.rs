@@ -1,11 +1,9 @@
 //! The web console of `luthier up`, in headless Chromium.
 
-mod browser;
 mod diagnosis;
 
 use crate::sandbox::Sandbox;
-use browser::Browser;
-use luthier_lab::require;
+use luthier_lab::{Browser, require};
 
 /// Text that would create an element if it were not escaped.
 const MARKUP: &str = r#""><img id=injected src=x>"#;

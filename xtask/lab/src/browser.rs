@@ -1,6 +1,6 @@
 //! Headless Chromium, driven through its DevTools pipe.
 
-use k8s_openapi::ByteString;
+use crate::{Outcome, is_root};
 use serde_json::{Value, json};
 use std::{
     env,
@@ -18,32 +18,38 @@ const FLAGS: &str = "--headless --remote-debugging-pipe --ignore-certificate-err
 /// The number of times that a condition is tested, 100 ms apart.
 const MAX_POLLS: usize = 900;
 
-pub(super) struct Browser {
+/// One tab. Its methods panic if Chromium fails, or if a wait runs out of time.
+///
+/// Start it in an [isolated](crate::isolate) thread, so that it reaches no other machine.
+#[derive(Debug)]
+pub struct Browser {
     child: Child,
     responses: BufReader<ChildStdout>,
     session: Value,
     last_id: u64,
     /// Uncaught exceptions, and violations of the content security policy.
-    pub(super) problems: Vec<Value>,
+    pub problems: Vec<Value>,
 }
 
 impl Browser {
-    pub(super) fn start(chromium: &Path, dir: &Path) -> Self {
+    /// Starts the program `chromium`, with its profile and its log in `dir`.
+    pub fn start(chromium: &Path, dir: &Path) -> Self {
+        let log = File::create(dir.join("chromium.log")).expect("the folder should be writable");
         let mut child = Command::new("sh")
             .args(["-c", START])
             .arg(chromium)
             .args(FLAGS.split(' '))
-            .args(luthier_lab::is_root().then_some("--no-sandbox"))
+            .args(is_root().then_some("--no-sandbox"))
             .arg(format!("--user-data-dir={}/chromium", dir.display()))
             .arg("about:blank")
             .env("HOME", dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(File::create(dir.join("chromium.log")).unwrap())
+            .stderr(log)
             .spawn()
-            .unwrap();
+            .expect("sh should start");
         let mut browser = Self {
-            responses: BufReader::new(child.stdout.take().unwrap()),
+            responses: BufReader::new(child.stdout.take().expect("the output is a pipe")),
             child,
             session: "".into(),
             last_id: 0,
@@ -58,21 +64,23 @@ impl Browser {
     }
 
     /// Returns the result of a command, or null if it failed, as it does during a navigation.
-    fn call(&mut self, method: &str, params: Value) -> Value {
+    pub fn call(&mut self, method: &str, params: Value) -> Value {
         self.last_id += 1;
         let mut command = json!({ "id": self.last_id, "method": method, "params": params });
         if self.session != "" {
             command["sessionId"] = self.session.clone();
         }
-        let commands = self.child.stdin.as_mut().unwrap();
+        let commands = self.child.stdin.as_mut().expect("the input is a pipe");
         commands
             .write_all(format!("{command}\0").as_bytes())
-            .unwrap();
+            .expect("Chromium should be running");
         loop {
             let mut bytes = Vec::new();
-            self.responses.read_until(0, &mut bytes).unwrap();
+            let read = self.responses.read_until(0, &mut bytes);
+            read.expect("the pipe should be readable");
             bytes.pop().expect("Chromium should be running");
-            let mut message: Value = serde_json::from_slice(&bytes).unwrap();
+            let mut message: Value =
+                serde_json::from_slice(&bytes).expect("Chromium should send JSON");
             if message["id"] == self.last_id {
                 return message["result"].take();
             }
@@ -84,13 +92,14 @@ impl Browser {
         }
     }
 
-    pub(super) fn evaluate(&mut self, script: &str) -> Value {
+    /// Returns the value of a JavaScript expression, after awaiting it.
+    pub fn evaluate(&mut self, script: &str) -> Value {
         let params = json!({ "expression": script, "awaitPromise": true, "returnByValue": true });
         self.call("Runtime.evaluate", params)["result"]["value"].take()
     }
 
     /// Waits until the page has loaded and a JavaScript expression is true.
-    pub(super) fn until(&mut self, condition: &str) {
+    pub fn until(&mut self, condition: &str) {
         let script = format!(
             "document.readyState == 'complete' && !window.isLeaving && !!({condition})
                 || new Promise(resolve => setTimeout(resolve, 100))"
@@ -101,26 +110,28 @@ impl Browser {
         }
     }
 
-    pub(super) fn see(&mut self, text: &str) {
+    /// Waits until the page shows `text`.
+    pub fn see(&mut self, text: &str) {
         self.until(&format!(
             "document.body.innerText.includes({})",
             json!(text)
         ));
     }
 
-    pub(super) fn open(&mut self, url: &str) {
+    /// Loads a new page.
+    pub fn open(&mut self, url: &str) {
         self.evaluate("window.isLeaving = true");
         self.call("Page.navigate", json!({ "url": url }));
         self.until("true");
     }
 
     /// Clicks the last link, button or label with this text.
-    pub(super) fn click(&mut self, text: &str) {
+    pub fn click(&mut self, text: &str) {
         self.click_after(text, "");
     }
 
     /// Clicks, and waits for the next page.
-    pub(super) fn follow(&mut self, text: &str) {
+    pub fn follow(&mut self, text: &str) {
         self.click_after(text, "window.isLeaving = true");
         self.until("true");
     }
@@ -133,20 +144,22 @@ impl Browser {
     }
 
     /// Saves the whole page as `NAME.png`, if `LUTHIER_SCREENSHOTS` names a folder.
-    pub(super) fn screenshot(&mut self, name: &str) {
+    pub fn screenshot(&mut self, name: &str) {
         let Some(folder) = env::var_os("LUTHIER_SCREENSHOTS") else {
             return;
         };
         let options = json!({ "captureBeyondViewport": true });
         let data = self.call("Page.captureScreenshot", options)["data"].take();
-        let image: ByteString = serde_json::from_value(data).unwrap();
+        let encoded = data.as_str().expect("Chromium should send a picture");
 
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(Path::new(&folder).join(format!("{name}.png")), image.0).unwrap();
+        let path = Path::new(&folder).join(format!("{name}.png"));
+        if let Err(error) = save_decoded(encoded, &path) {
+            panic!("{}: {error}", path.display());
+        }
     }
 
     /// Replaces the text of a form's field.
-    pub(super) fn fill(&mut self, name: &str, text: &str) {
+    pub fn fill(&mut self, name: &str, text: &str) {
         let field = format!("document.querySelector('[name={name}]')");
         self.until(&field);
         self.evaluate(&format!("{field}.focus(); {field}.select()"));
@@ -154,7 +167,7 @@ impl Browser {
     }
 
     /// Presses a key for each character.
-    pub(super) fn press(&mut self, text: &str) {
+    pub fn press(&mut self, text: &str) {
         for character in text.chars() {
             let key = match character {
                 '\r' => "Enter".into(),
@@ -172,4 +185,22 @@ impl Drop for Browser {
         // This closes the pipe, upon which Chromium exits.
         let _ = self.child.wait();
     }
+}
+
+/// Writes the bytes that the Base64 text `encoded` stands for.
+fn save_decoded(encoded: &str, path: &Path) -> Outcome {
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder)?;
+    }
+    let mut decoder = Command::new("base64")
+        .arg("--decode")
+        .stdin(Stdio::piped())
+        .stdout(File::create(path)?)
+        .spawn()?;
+    let input = decoder.stdin.as_mut().ok_or("base64 has no input")?;
+    let written = input.write_all(encoded.as_bytes());
+    if !decoder.wait()?.success() {
+        return Err("base64 has failed".into());
+    }
+    Ok(written?)
 }
