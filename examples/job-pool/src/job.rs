@@ -1,6 +1,9 @@
 //! The fleet's unit of work, with the pool's policy for it.
 
-use luthier::fleet::{PodInfo, Policy, Resources, Restart, Spec};
+use luthier::fleet::{
+    PodInfo, Policy, Resources, Restart, Spec,
+    processes::{ProcessConfig, ProcessSpec},
+};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -44,6 +47,12 @@ impl Spec for Job {
             .with_restart(Restart::OnFailure)
             .with_restart_limit(self.retries)
             .with_expiry(RETENTION)
+    }
+}
+
+impl ProcessSpec for Job {
+    fn process(&self) -> ProcessConfig {
+        ProcessConfig::new(&self.command)
     }
 }
 

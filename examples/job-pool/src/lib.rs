@@ -2,9 +2,6 @@
 
 mod driver;
 mod job;
-mod run_dir;
-mod supervisor;
 
-pub use driver::{LogRequest, Processes};
+pub use driver::{LogRequest, driver};
 pub use job::{Job, slots};
-pub use supervisor::supervise;

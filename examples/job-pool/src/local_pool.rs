@@ -1,8 +1,8 @@
 //! Servers and agents as child processes on loopback, with their state in a temporary directory.
 
-use crate::{Access, Result, this_program};
+use crate::{Access, Result};
 use luthier::fleet::{Client, Driver, Env};
-use luthier_example_job_pool::{Job, Processes};
+use luthier_example_job_pool::{Job, driver};
 use std::{
     collections::BTreeMap,
     fs::{self, File, Permissions},
@@ -78,8 +78,7 @@ impl LocalPool {
 
         // Jobs outlive their agents, so adopt them as a restarted agent would.
         for name in AGENTS {
-            let jobs = self.directory().join(name).join("jobs");
-            let driver = Processes::new(env, &jobs, this_program()?)?;
+            let driver = driver(env, &self.directory().join(name))?;
             for id in driver.list().await?.keys() {
                 driver.stop(id).await?;
             }

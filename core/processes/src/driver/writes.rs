@@ -4,7 +4,7 @@ pub(super) use system::Writes;
 
 #[cfg(target_os = "linux")]
 mod system {
-    use luthier::fleet::Env;
+    use luthier_env::Env;
     use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
     use std::{io, os::fd::AsFd, path::Path};
     use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver};
@@ -28,7 +28,7 @@ mod system {
 
 #[cfg(not(target_os = "linux"))]
 mod system {
-    use luthier::fleet::Env;
+    use luthier_env::Env;
     use std::{io, path::Path, time::Duration};
 
     const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,0 +1,106 @@
+//! The files through which the driver and a run's supervisor communicate.
+
+use crate::ProcessConfig;
+use luthier_env::{refuse_newer_format, replace_file, replace_file_unsynced};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, fs, io, path::PathBuf};
+use tokio::process::Command;
+
+/// The variable with the path of [`RunDir::result`].
+pub(crate) const RESULT_VARIABLE: &str = "JOB_RESULT";
+const CONFIG_HEADER: &str = "luthier-process 1\n";
+
+#[derive(Clone, Debug)]
+pub(crate) struct RunDir(pub(crate) PathBuf);
+
+/// The end of a run.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Outcome {
+    pub(crate) code: i32,
+    pub(crate) message: Option<String>,
+    pub(crate) result: Option<String>,
+    /// Whether this machine could not run the run's program, which another may have.
+    #[serde(default)]
+    pub(crate) blames_machine: bool,
+}
+
+impl RunDir {
+    /// Returns the path of a FIFO that has a reader for as long as the supervisor lives. A byte in
+    /// it stops the run. Unlike a process ID, it never comes to mean another process.
+    pub(crate) fn control(&self) -> PathBuf {
+        self.0.join("control")
+    }
+
+    /// Returns the run's working directory.
+    pub(crate) fn work(&self) -> PathBuf {
+        self.0.join("work")
+    }
+
+    /// Returns the file to which the run can write its result.
+    pub(crate) fn result(&self) -> PathBuf {
+        self.0.join("result")
+    }
+
+    /// Gives `command` the run's working directory, `variables`, and the path of the result.
+    pub(crate) fn enter(&self, command: &mut Command, variables: &BTreeMap<String, String>) {
+        command
+            .current_dir(self.work())
+            .envs(variables)
+            .env(RESULT_VARIABLE, self.result());
+    }
+
+    /// It is not synced, because only a live run needs it.
+    pub(crate) fn write_config(&self, config: &ProcessConfig) -> io::Result<()> {
+        let text = CONFIG_HEADER.to_owned() + &serde_json::to_string(config)?;
+        replace_file_unsynced(&self.config(), text.as_bytes())
+    }
+
+    /// Returns `None` for a run that the job pool of 0.1 has started, and `InvalidData` for damage.
+    pub(crate) fn read_config(&self) -> io::Result<Option<ProcessConfig>> {
+        self.refuse_newer_format()?;
+        let path = self.config();
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+
+        let json = text.strip_prefix(CONFIG_HEADER).unwrap_or_default();
+        serde_json::from_str(json).map(Some).map_err(|cause| {
+            let why = format!("{} is damaged: {cause}", path.display());
+            io::Error::new(io::ErrorKind::InvalidData, why)
+        })
+    }
+
+    /// The version of the configuration stands for the whole directory.
+    pub(crate) fn refuse_newer_format(&self) -> io::Result<()> {
+        refuse_newer_format(&self.config(), CONFIG_HEADER)
+    }
+
+    pub(crate) fn write_outcome(&self, outcome: &Outcome) -> io::Result<()> {
+        replace_file(&self.outcome(), &serde_json::to_vec(outcome)?)
+    }
+
+    pub(crate) fn read_outcome(&self) -> io::Result<Outcome> {
+        Ok(serde_json::from_slice(&fs::read(self.outcome())?)?)
+    }
+
+    fn config(&self) -> PathBuf {
+        self.0.join("config")
+    }
+
+    fn outcome(&self) -> PathBuf {
+        self.0.join("outcome.json")
+    }
+}
+
+impl Outcome {
+    /// Creates the outcome of a run that has failed for another reason than its own exit code.
+    pub(crate) fn failure(message: String) -> Self {
+        Self {
+            code: 125,
+            message: Some(message),
+            result: None,
+            blames_machine: false,
+        }
+    }
+}
