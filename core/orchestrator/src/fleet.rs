@@ -10,6 +10,7 @@
 //! | [`NetworkSettings`] | lets containers reach each other by name, with an `AgentNetwork` on each agent |
 //! | [`Service`] | gives several works one name, and ports on every agent |
 //! | [`Client`] | creates, reads, updates and deletes work, and has a [store](Client::store) for your objects |
+//! | [`Grant`] | limits a token to some capabilities, and to the work of one tenant |
 //! | [`Watch`] | follows the work or the agents, as a source for a control loop |
 //! | [`Stream`] | joins a client to a run's driver, for logs, commands and the like |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
@@ -43,7 +44,8 @@
 //! - While a server of the release without policies is a member, even a stopped one, updates and new
 //!   work with a policy are refused. An agent that returns then keeps a run that was given up only
 //!   if it is of a later release and has not restarted. Such a server re-encodes the specs it writes.
-//! - A client token allows all that [`Client`] offers, and a [reader's](Role::Reader) all reads.
+//! - A client token allows all calls for work, objects and machines, and a [reader's](Role::Reader) all
+//!   reads. A [`Grant`] allows less. Only the server token issues tokens and asks for backups.
 //! - For the bounds below, a *caller* is one token at one IP address. Issue a token to each program
 //!   that must not share them.
 //! - A restore forgets the runs and exits since its backup, so exclusive work then waits for
@@ -83,6 +85,7 @@
 //! | Authenticated connections of a server | 65,536 of agents; 16,384 of clients, or 3/4 of the limit on open files; idle for 60 s | A new one is refused |
 //! | Connections of one caller | 7/8 of those that other clients leave | A new one is refused |
 //! | Clients' requests that a server handles; those above 128 KiB | 512, and 128 of one caller; 64 and 8 | It waits for 2 s, and is refused as unavailable |
+//! | Works in one request of [`Client::create_all`] | 128, and 128 KiB | The next request follows |
 //! | Requests in flight from a client | 4 | Further ones wait |
 //! | Reports in flight from an agent | One batch of 120 | Further ones form the next |
 //! | Lists of a driver | One in 2 ms plus 50 µs for each run, after a burst of 500 ms' worth | Changes share the next |
@@ -118,6 +121,9 @@ mod containers;
 mod detail;
 mod driver;
 mod error;
+mod grant;
+#[doc(hidden)]
+pub mod kit;
 mod machine;
 mod names;
 mod network;
@@ -142,9 +148,10 @@ pub use agent::Agent;
 #[cfg(feature = "network")]
 pub use agent::AgentNetwork;
 pub use client::{AgentStatus, Client, Watch};
-pub use containers::{ContainerSpec, Containers, LogSettings};
+pub use containers::{ContainerSpec, Containers, LogSettings, RunRequest};
 pub use driver::{Driver, DriverError};
 pub use error::{Error, ErrorKind, Result};
+pub use grant::{Capability, Grant, TokenStatus};
 pub use luthier_membership::{
     Backup, Backups, Loss, MachineHealth, MachineReason, MachineState, Role,
 };

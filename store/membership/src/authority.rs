@@ -1,16 +1,17 @@
 //! The authentication of a server's callers.
 
 use crate::{
-    AgentId, Error, ErrorKind, Keys, Result, Role, ServerMonitor,
+    AgentId, Error, ErrorKind, Keys, Result, Role, ServerMonitor, TokenRecord,
     keys::Signer,
     tokens::{Shown, Tokens, denied},
 };
 use luthier_env::{Env, lock};
 use luthier_macros::compiled_once;
-use luthier_pki::JoinToken;
+use luthier_pki::{CertificateTemplate, JoinToken, ServerIdentity};
 use luthier_store::{KeyRange, RangeRequest, Revision, Store, StoreExt};
 use luthier_store_recovery::{History, Position, Timelines};
 use rustls::pki_types::CertificateDer;
+use serde_json::Value;
 use std::{
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
@@ -42,7 +43,8 @@ pub struct Session(Credential);
 
 #[derive(Debug)]
 enum Credential {
-    Token(Shown, Role),
+    /// A token, with its restriction.
+    Token(Shown, Role, Option<Value>),
     Certificate(AgentId),
     InProcess(Role),
 }
@@ -56,7 +58,7 @@ impl Session {
     /// Returns the [ID](JoinToken::id) of its token, which is not secret.
     pub fn token_id(&self) -> Option<&str> {
         match &self.0 {
-            Credential::Token(shown, _) => Some(&shown.id),
+            Credential::Token(shown, ..) => Some(&shown.id),
             Credential::Certificate(_) | Credential::InProcess(_) => None,
         }
     }
@@ -65,8 +67,17 @@ impl Session {
     /// [`Authority::authenticate`] shows that the token is still valid.
     pub fn role(&self) -> Option<Role> {
         match self.0 {
-            Credential::Token(_, role) | Credential::InProcess(role) => Some(role),
+            Credential::Token(_, role, _) | Credential::InProcess(role) => Some(role),
             Credential::Certificate(_) => None,
+        }
+    }
+
+    /// Returns the restriction with which its token was [issued](Authority::issue_restricted_token).
+    #[doc(hidden)]
+    pub fn restriction(&self) -> Option<&Value> {
+        match &self.0 {
+            Credential::Token(.., restriction) => restriction.as_ref(),
+            Credential::Certificate(_) | Credential::InProcess(_) => None,
         }
     }
 }
@@ -125,7 +136,37 @@ impl Authority {
     /// [`Invalid`](ErrorKind::Invalid) if `ttl` is zero, or 1,024 tokens are valid.
     #[compiled_once]
     pub async fn issue_token(&self, role: Role, ttl: Duration) -> Result<JoinToken> {
-        self.tokens.issue(role, ttl).await
+        self.tokens.issue(role, None, ttl).await
+    }
+
+    /// Issues a token whose sessions have `restriction`, which the caller must enforce. A release
+    /// without this method denies the token.
+    #[doc(hidden)]
+    #[compiled_once]
+    pub async fn issue_restricted_token(
+        &self,
+        role: Role,
+        restriction: Value,
+        ttl: Duration,
+    ) -> Result<JoinToken> {
+        self.tokens.issue(role, Some(restriction), ttl).await
+    }
+
+    /// Returns the issued tokens that are valid, sorted by ID.
+    #[doc(hidden)]
+    #[compiled_once]
+    pub async fn issued_tokens(&self) -> Result<Vec<TokenRecord>> {
+        self.tokens.list().await
+    }
+
+    /// Returns a certificate of the cluster's CA for these host names and IP addresses, which renews
+    /// itself. It gives no rights among the servers.
+    #[doc(hidden)]
+    pub fn serving_identity(&self, names: Vec<String>) -> luthier_pki::Result<ServerIdentity> {
+        let template = CertificateTemplate::server("api", names);
+        let signer = self.signer.clone();
+        let env = self.tokens.env.clone();
+        ServerIdentity::renewed(&self.tokens.env, move || signer.ca.issue(&env, &template))
     }
 
     /// Revokes the issued or first token with this [ID](JoinToken::id), also on open connections.
@@ -159,8 +200,8 @@ impl Authority {
         let mut session = Session(
             match (bearer, certificate.and_then(AgentId::of_certificate)) {
                 (Some(bearer), _) => {
-                    let (shown, role) = self.tokens.identify(bearer).await?;
-                    Credential::Token(shown, role)
+                    let (shown, role, restriction) = self.tokens.identify(bearer).await?;
+                    Credential::Token(shown, role, restriction)
                 }
                 (None, Some(agent)) => Credential::Certificate(agent),
                 (None, None) => {
@@ -186,7 +227,7 @@ impl Authority {
     pub async fn authenticate<'a>(&self, session: &'a Session) -> Result<Caller<'a>> {
         let now = self.tokens.time()?.now;
         match &session.0 {
-            Credential::Token(shown, _) => self.tokens.confirm(shown).await.map(Caller::Token),
+            Credential::Token(shown, ..) => self.tokens.confirm(shown).await.map(Caller::Token),
             Credential::InProcess(role) => Ok(Caller::Token(*role)),
             Credential::Certificate(agent) => {
                 if let Some(Err(why)) = agent.validity.map(|period| period.check(now)) {
@@ -207,7 +248,7 @@ impl Authority {
     #[compiled_once]
     pub async fn ended(&self, session: &Session) -> Error {
         match &session.0 {
-            Credential::Token(shown, _) => self.tokens.ended(shown).await,
+            Credential::Token(shown, ..) => self.tokens.ended(shown).await,
             Credential::Certificate(_) | Credential::InProcess(_) => std::future::pending().await,
         }
     }

@@ -113,3 +113,5 @@ pub use schedule::Schedule;
 pub use series::{Series, write_snapshot};
 pub use shared::{Continuity, SharedMember, SharedMemberBuilder};
 pub use tokens::NewToken;
+#[doc(hidden)]
+pub use tokens::TokenRecord;

@@ -5,6 +5,7 @@ mod start;
 pub use start::{MemberBuilder, PreparedMember};
 
 use crate::{Authority, Backups, Error, ErrorKind, Folder, Result, Roster, backup::Saver, marks};
+use futures::future::BoxFuture;
 use luthier_env::{Disk, Env, Task, error_chain};
 use luthier_macros::compiled_once;
 use luthier_store_raft::RaftStore;
@@ -86,6 +87,20 @@ impl Member {
     #[compiled_once]
     pub async fn back_up(&self, backups: &Backups) -> Result<String> {
         self.saver.save(backups).await
+    }
+
+    /// Returns a function that does as [`back_up`](Self::back_up), without borrowing the member.
+    #[doc(hidden)]
+    pub fn backing_up(
+        &self,
+        backups: Backups,
+    ) -> impl Fn() -> BoxFuture<'static, Result<String>> + Send + Sync + use<> {
+        let saver = self.saver.clone();
+        move || {
+            let saver = saver.clone();
+            let backups = backups.clone();
+            Box::pin(async move { saver.save(&backups).await })
+        }
     }
 
     /// Hands over leadership, closes the store and unlocks the folder.

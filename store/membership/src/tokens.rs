@@ -12,7 +12,7 @@ use luthier_pki::JoinToken;
 use luthier_store::{KeyRange, KeyValue, RangeRequest, Store, StoreExt, WatchRequest};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
@@ -76,10 +76,55 @@ pub(crate) struct Tokens {
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    role: Role,
+    #[serde(flatten)]
+    rights: Rights,
     digest: String,
     /// Nanoseconds since 1970.
     expires: u64,
+}
+
+/// The rights in a record. A restricted token has no field `role`, so that a release which would
+/// ignore the restriction cannot decode the record, and denies the token.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Rights {
+    Restricted {
+        restricted_role: Role,
+        restriction: Value,
+    },
+    Whole {
+        role: Role,
+    },
+}
+
+impl Rights {
+    fn new(role: Role, restriction: Option<Value>) -> Self {
+        restriction.map_or(Self::Whole { role }, |restriction| Self::Restricted {
+            restricted_role: role,
+            restriction,
+        })
+    }
+
+    fn into_parts(self) -> (Role, Option<Value>) {
+        match self {
+            Self::Restricted {
+                restricted_role,
+                restriction,
+            } => (restricted_role, Some(restriction)),
+            Self::Whole { role } => (role, None),
+        }
+    }
+}
+
+/// The record of an issued token that is valid, without its secret.
+#[doc(hidden)]
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct TokenRecord {
+    pub id: String,
+    pub role: Role,
+    pub restriction: Option<Value>,
+    pub expires: WallTime,
 }
 
 /// A token that this cluster has made, without its secret. It may have ended since.
@@ -97,7 +142,12 @@ impl Tokens {
         Ok(self.env.wall().into())
     }
 
-    pub(crate) async fn issue(&self, role: Role, ttl: Duration) -> Result<JoinToken> {
+    pub(crate) async fn issue(
+        &self,
+        role: Role,
+        restriction: Option<Value>,
+        ttl: Duration,
+    ) -> Result<JoinToken> {
         let invalid = |why: &str| Err(Error::new(ErrorKind::Invalid, "issue", "a token", why));
         if ttl.is_zero() {
             return invalid("its time to live is zero");
@@ -123,7 +173,7 @@ impl Tokens {
                 continue;
             }
             let record = Record {
-                role,
+                rights: Rights::new(role, restriction.clone()),
                 digest: digest_of(&token.bearer()),
                 expires: expires.0,
             };
@@ -163,9 +213,25 @@ impl Tokens {
         ))
     }
 
-    /// Returns a token with its role. It needs a quorum only for an issued token of which this
-    /// server has no record, so it may miss a revocation.
-    pub(crate) async fn identify(&self, bearer: &str) -> Result<(Shown, Role)> {
+    pub(crate) async fn list(&self) -> Result<Vec<TokenRecord>> {
+        let now = self.time()?.now;
+        let (_, stored) = (self.store.list(self.prefix.clone()).await).map_err(Error::store)?;
+        let valid = stored.iter().filter_map(|kv| {
+            let record = serde_json::from_slice::<Record>(&kv.value).ok()?;
+            let (role, restriction) = record.rights.into_parts();
+            (now.0 < record.expires).then(|| TokenRecord {
+                id: String::from_utf8_lossy(&kv.key[self.prefix.len()..]).into_owned(),
+                role,
+                restriction,
+                expires: WallTime(record.expires),
+            })
+        });
+        Ok(valid.collect())
+    }
+
+    /// Returns a token with its role and its restriction. It needs a quorum only for an issued token
+    /// of which this server has no record, so it may miss a revocation.
+    pub(crate) async fn identify(&self, bearer: &str) -> Result<(Shown, Role, Option<Value>)> {
         let shown = self.recognize(bearer);
         let shown = shown.ok_or_else(|| denied("the token's secret is wrong"))?;
 
@@ -174,8 +240,8 @@ impl Tokens {
             // It may have just been issued on another server.
             stored = self.read(self.request(&shown)).await?;
         }
-        let role = self.check(&shown, stored)?;
-        Ok((shown, role))
+        let (role, restriction) = self.rights(&shown, stored)?.into_parts();
+        Ok((shown, role, restriction))
     }
 
     /// Checks that a token which this server has identified is valid now.
@@ -244,14 +310,20 @@ impl Tokens {
     }
 
     fn check(&self, shown: &Shown, stored: Option<KeyValue>) -> Result<Role> {
+        let (role, _) = self.rights(shown, stored)?.into_parts();
+        Ok(role)
+    }
+
+    fn rights(&self, shown: &Shown, stored: Option<KeyValue>) -> Result<Rights> {
         if let Some(role) = self.signer.role_of(&shown.id) {
-            return stored.map_or(Ok(role), |_| Err(denied("the token was revoked")));
+            let revoked = |_| Err(denied("the token was revoked"));
+            return stored.map_or(Ok(Rights::Whole { role }), revoked);
         }
         let now = self.time()?.now;
         stored
             .and_then(|kv| serde_json::from_slice::<Record>(&kv.value).ok())
             .filter(|record| record.digest == shown.digest && now.0 < record.expires)
-            .map(|record| record.role)
+            .map(|record| record.rights)
             .ok_or_else(|| denied(ENDED))
     }
 
@@ -292,4 +364,26 @@ pub(crate) fn denied(why: &str) -> Error {
 /// The time of a comparison of digests discloses nothing about the secret.
 fn digest_of(bearer: &str) -> String {
     hex(digest(&SHA256, bearer.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The record as the releases without restrictions decode it.
+    #[derive(Deserialize)]
+    struct Released {
+        role: Role,
+    }
+
+    #[test]
+    fn released_record_keeps_its_role_and_a_restricted_one_does_not_decode_in_a_release() {
+        let released = json!({"role": "Client", "digest": "00", "expires": u64::MAX});
+        let mut record: Record = serde_json::from_value(released.clone()).unwrap();
+        assert_eq!(json!(record), released);
+        assert_eq!(Released::deserialize(&released).unwrap().role, Role::Client);
+
+        record.rights = Rights::new(Role::Client, Some(json!({"scope": "a"})));
+        assert!(Released::deserialize(json!(record)).is_err());
+    }
 }

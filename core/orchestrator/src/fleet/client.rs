@@ -1,12 +1,18 @@
 //! The typed client.
 
+mod creation;
+mod link;
+mod pages;
 mod servers;
 mod store;
 mod streams;
+mod tokens;
 mod updates;
 mod waits;
 mod watch;
 
+pub(super) use link::Direct;
+pub use pages::{Change, Cursor, Feed, Items, Reader};
 pub use watch::Watch;
 
 use super::{
@@ -14,14 +20,12 @@ use super::{
     error::{Error, ErrorKind, Result},
     machine::Machine,
     names::check_name,
-    policy::Policy,
-    protocol::{
-        Availability, Offer, Page, Probation, Request, Sighting, Topic, agent_health, check_spec,
-    },
+    protocol::{Availability, Offer, Page, Probation, Request, Sighting, Topic, agent_health},
     spec::{self, Json},
     work::{Spec, Work},
 };
-use crate::{json::Updater, panics::guarded};
+use crate::json::Updater;
+use link::Link;
 use luthier_core::MemoryCache;
 use luthier_env::Env;
 use luthier_membership::MachineHealth;
@@ -32,7 +36,6 @@ use std::{collections::BTreeMap, fmt, marker::PhantomData, sync::Arc, time::Dura
 use waits::{Subscription, Waits};
 use watch::Item;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which the condition of a wait is tested again.
 const RETEST_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -47,7 +50,7 @@ const RETEST_INTERVAL: Duration = Duration::from_secs(2);
 /// 30 s. It fails as [`Denied`](ErrorKind::Denied) if the token does not allow the call,
 /// and as [`Invalid`](ErrorKind::Invalid) for a malformed name or a spec of another type.
 pub struct Client<W> {
-    connection: Arc<Connection>,
+    link: Arc<Link>,
     waits: Arc<Waits>,
     unanswered: Arc<updates::Unanswered>,
     updater: Arc<Updater>,
@@ -144,10 +147,18 @@ impl<W: Spec> Client<W> {
     }
 
     pub(super) fn over(connection: Connection) -> Self {
-        let connection = Arc::new(connection);
+        Self::with_link(Link::Remote(Box::new(connection)))
+    }
+
+    pub(super) fn direct(env: Env, server: Arc<dyn Direct>) -> Self {
+        Self::with_link(Link::Direct(env, server))
+    }
+
+    fn with_link(link: Link) -> Self {
+        let link = Arc::new(link);
         Self {
-            store: Arc::new(store::RemoteStore::new(connection.clone())),
-            connection,
+            store: Arc::new(store::RemoteStore::new(link.clone())),
+            link,
             waits: Arc::new(Waits::new()),
             unanswered: Arc::default(),
             updater: Arc::default(),
@@ -157,13 +168,14 @@ impl<W: Spec> Client<W> {
 
     /// Returns the clock, tasks and health checks of the client's machine.
     pub fn env(&self) -> &Env {
-        &self.connection.machine.env
+        self.link.env()
     }
 
     /// Returns a store for objects of your own, which all clients of the fleet share. For typed
     /// ones, use `Mirror::<App>::start(client.env(), client.store(), "apps/")`.
     ///
     /// # Guarantees
+    /// - A token with a [scope](super::Grant) has keys of its own, of the form `COLLECTION/NAME`.
     /// - It cannot reach the fleet's keys. In a [server's store](super::Server::store), its own are
     ///   below `fleet/user/`.
     /// - A request is retried for 30 s, but never a write that may have been applied.
@@ -184,45 +196,6 @@ impl<W: Spec> Client<W> {
     /// | `Unsupported` | The servers are of a release without this store. |
     pub fn store(&self) -> Arc<dyn Store> {
         self.store.clone()
-    }
-
-    /// Creates work, unless it exists with the same spec. A name has 1 to 63 lowercase letters,
-    /// digits and inner hyphens.
-    ///
-    /// # Errors
-    /// [`Exists`](ErrorKind::Exists) if work of this name has another spec or is being deleted, and
-    /// [`Unavailable`](ErrorKind::Unavailable) while the
-    /// [backlog](super::ServerBuilder::with_backlog_limit) stays full.
-    /// [`Invalid`](ErrorKind::Invalid) if it has a [`Policy`] while a server of a release without
-    /// policies is a member of the fleet.
-    pub async fn create(&self, name: &str, spec: &W) -> Result<()> {
-        spec.service().map_or(Ok(()), |service| service.check())?;
-        // The servers meet the same panic, and make it the work's message.
-        let policy = guarded("the spec", || spec.policy()).unwrap_or_default();
-        let spec = serde_json::value::to_raw_value(spec);
-        let spec = spec.map_err(|e| Error::new(ErrorKind::Invalid, "create", name, e))?;
-        check_spec("create", name, &spec)?;
-        let name = checked(name)?;
-        if policy == Policy::new() {
-            return self.call(Request::Create { name, spec }).await;
-        }
-
-        let policy = Box::new(policy);
-        match self
-            .call(Request::CreateWithPolicy { name, spec, policy })
-            .await
-        {
-            Err(error) if error.is_unknown_request() => {
-                let why = "the server's release has no policies; upgrade all servers";
-                Err(Error::new(
-                    ErrorKind::Invalid,
-                    "create",
-                    error.subject(),
-                    why,
-                ))
-            }
-            result => result,
-        }
     }
 
     /// Returns the work called `name`, if any.
@@ -259,7 +232,7 @@ impl<W: Spec> Client<W> {
     ///
     /// Work whose spec does not decode as `W` is left out, with a warning in the log.
     pub fn watch(&self) -> Watch<Work<W>> {
-        watch::start(self.connection.clone(), Self::work_cache())
+        watch::start(self.link.clone(), Self::work_cache())
     }
 
     /// Starts a [`watch`](Self::watch) that has the index `name` beside `agent`, so that a loop
@@ -270,7 +243,7 @@ impl<W: Spec> Client<W> {
         values: impl Fn(&Work<W>) -> Vec<String> + Send + Sync + 'static,
     ) -> Watch<Work<W>> {
         watch::start(
-            self.connection.clone(),
+            self.link.clone(),
             Self::work_cache().with_lazy_index(name, values),
         )
     }
@@ -282,7 +255,7 @@ impl<W: Spec> Client<W> {
 
     /// Starts to follow the agents that have joined, in a task of the client's machine.
     pub fn watch_agents(&self) -> Watch<AgentStatus> {
-        watch::start(self.connection.clone(), MemoryCache::new())
+        watch::start(self.link.clone(), MemoryCache::new())
     }
 
     /// Waits until `condition` holds for the work called `name`. It is tested when the work changes,
@@ -440,8 +413,8 @@ impl<W: Spec> Client<W> {
         }
 
         let subscription =
-            subscription.get_or_insert_with(|| self.waits.subscribe(&self.connection, name));
-        let env = &self.connection.machine.env;
+            subscription.get_or_insert_with(|| self.waits.subscribe(&self.link, name));
+        let env = self.link.env();
         if env
             .timeout(RETEST_INTERVAL, subscription.changed())
             .await
@@ -461,18 +434,18 @@ impl<W: Spec> Client<W> {
     }
 
     async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T> {
-        let env = &self.connection.machine.env;
+        let env = self.link.env();
         let mut last = request.error(ErrorKind::Unavailable, "no server responded");
         let attempts = async {
             loop {
-                match self.connection.call(&request).await {
+                match self.link.call(&request).await {
                     Err(error) if *error.kind() == ErrorKind::Unavailable => last = error,
                     result => return result,
                 }
                 env.sleep(RETRY_DELAY).await;
             }
         };
-        let result = env.timeout(CALL_TIMEOUT, attempts).await;
+        let result = env.timeout(self.link.call_timeout(), attempts).await;
         result.unwrap_or(Err(last))
     }
 }
@@ -510,7 +483,7 @@ impl<W> Clone for Client<W> {
     fn clone(&self) -> Self {
         Self {
             store: self.store.clone(),
-            connection: self.connection.clone(),
+            link: self.link.clone(),
             waits: self.waits.clone(),
             unanswered: self.unanswered.clone(),
             updater: self.updater.clone(),
@@ -521,6 +494,6 @@ impl<W> Clone for Client<W> {
 
 impl<W> fmt::Debug for Client<W> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Client({:?})", self.connection.servers())
+        write!(f, "Client({:?})", self.link)
     }
 }

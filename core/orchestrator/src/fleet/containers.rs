@@ -10,6 +10,7 @@ mod updates;
 mod verdicts;
 
 pub use logs::LogSettings;
+pub use streams::RunRequest;
 
 use super::{
     driver::{Driver, DriverError},

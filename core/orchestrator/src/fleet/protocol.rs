@@ -10,6 +10,7 @@ mod dispatch;
 mod health;
 mod pace;
 mod servers;
+mod summary;
 mod unknown_request;
 mod update;
 
@@ -19,15 +20,18 @@ pub(super) use dispatch::{
 pub(super) use health::{Probation, agent_health};
 pub(super) use pace::Pace;
 pub use servers::ServerStatus;
+pub(super) use summary::MAX_SUMMARY_ITEMS;
+pub use summary::{Summary, Usage};
 pub(super) use unknown_request::has_unknown_name;
 pub(super) use update::{Effect, Update};
 
 use super::{
     error::{Error, ErrorKind, Result},
+    grant::Grant,
     network::{Advertisement, Cursor},
     policy::Policy,
     spec::Json,
-    work::Work,
+    work::{Phase, Work},
 };
 use crate::Host;
 pub(super) use luthier_membership::Process;
@@ -45,6 +49,8 @@ pub(super) const MAX_RESPONSE_BYTES: usize = 16 << 20;
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time without progress after which a server closes a connection.
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) const MAX_BATCH_CREATIONS: usize = 128;
 
 const MAX_SPEC_BYTES: usize = 64 << 10;
 const MAX_WORK_PER_AGENT: i64 = 1024;
@@ -64,7 +70,7 @@ pub(super) struct Greeting {
     pub(super) takes_receipts: bool,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Request {
     Create {
         name: String,
@@ -77,6 +83,8 @@ pub(super) enum Request {
         /// The client's version of the type may know settings that the server's does not.
         policy: Box<Policy>,
     },
+    /// Returns the outcome of each, and fails if one is worth repeating.
+    CreateAll(Vec<Creation>),
     Get {
         name: String,
     },
@@ -132,6 +140,33 @@ pub(super) enum Request {
     ConfirmRestore,
     Leader,
     Metrics,
+    /// Returns a [`Summary`], from the server's cache.
+    Summary {
+        phase: Option<Phase>,
+        after: String,
+    },
+    /// Returns the [`Usage`] of each agent, from the server's cache.
+    Usage {
+        agents: Vec<String>,
+    },
+    /// Returns the caller's [`Grant`].
+    Rights,
+    /// Returns the token.
+    IssueToken {
+        role: Role,
+        grant: Option<Grant>,
+        ttl: Duration,
+    },
+    RevokeToken {
+        /// The whole token, or its ID.
+        token: String,
+    },
+    Tokens,
+    /// Returns the server's address and the backup's name, or `None` after a wait for its end.
+    BackUp {
+        /// A random number, by which a repeated request is told from a new one.
+        nonce: u64,
+    },
     /// Returns the ID of the work's latest run once its agent has answered. The connection then
     /// carries a stream.
     Open {
@@ -195,6 +230,24 @@ pub(super) enum Request {
         #[serde(default)]
         takes_pages: bool,
     },
+}
+
+/// One work of a [`Request::CreateAll`].
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Creation {
+    pub(super) name: String,
+    pub(super) spec: Json,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) policy: Option<Box<Policy>>,
+}
+
+impl From<Creation> for Request {
+    fn from(Creation { name, spec, policy }: Creation) -> Self {
+        match policy {
+            Some(policy) => Self::CreateWithPolicy { name, spec, policy },
+            None => Self::Create { name, spec },
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -274,6 +327,9 @@ pub(super) struct Page {
     pub(super) is_first: bool,
     /// Each item after its name, or `None` if it was removed.
     pub(super) items: Vec<(String, Option<Json>)>,
+    /// The revision of each item, if they are changes of work.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) revisions: Vec<u64>,
     pub(super) bookmark: Bookmark,
 }
 
@@ -320,31 +376,6 @@ impl Availability {
 }
 
 impl Request {
-    /// Returns the role whose token allows it. The others need the certificate of an agent.
-    pub(super) fn role(&self) -> Option<Role> {
-        match self {
-            Self::JoinServer | Self::JoinServerV2 | Self::JoinPluggedServer => Some(Role::Server),
-            Self::JoinAgent { .. } => Some(Role::Agent),
-            Self::Renew { .. }
-            | Self::Heartbeat { .. }
-            | Self::Answer { .. }
-            | Self::Network { .. }
-            | Self::Reports { .. }
-            | Self::Report { .. } => None,
-            _ => Some(Role::Client),
-        }
-    }
-
-    /// Returns whether the token of a reader allows it too.
-    pub(super) fn is_read(&self) -> bool {
-        match self {
-            Self::Get { .. } | Self::List { .. } | Self::Wait { .. } | Self::Watch { .. } => true,
-            Self::Agents | Self::Servers | Self::Leader | Self::Metrics => true,
-            Self::Store(operation) => !operation.writes(),
-            _ => false,
-        }
-    }
-
     /// Returns whether it may be sent again after it got no response.
     pub(super) fn is_repeatable(&self) -> bool {
         !matches!(self, Self::Store(operation) if operation.writes())
@@ -382,7 +413,8 @@ impl Request {
         match self {
             Self::Create { name, .. } | Self::CreateWithPolicy { name, .. } => ("create", name),
             Self::Get { name } | Self::Wait { name, .. } => ("get", name),
-            Self::List { .. } => ("list", "the work"),
+            Self::CreateAll(_) => ("create", "the work"),
+            Self::List { .. } | Self::Summary { .. } => ("list", "the work"),
             Self::Update { name, .. } => ("update", name),
             Self::Delete { name, .. } | Self::DeleteUnchanged { name, .. } => ("delete", name),
             Self::Watch {
@@ -390,7 +422,7 @@ impl Request {
                 bookmark: None,
             } => ("list", topic.subject()),
             Self::Watch { topic, .. } => ("watch", topic.subject()),
-            Self::Agents => ("list", "the agents"),
+            Self::Agents | Self::Usage { .. } => ("list", "the agents"),
             Self::RemoveAgent { name } => ("remove", name),
             Self::ReleaseAgent { name } => ("release", name),
             Self::SetAvailability { name, .. } => ("set the availability of", name),
@@ -400,6 +432,11 @@ impl Request {
             Self::ConfirmRestore => ("confirm", "the restore"),
             Self::Leader => ("get", "the leader"),
             Self::Metrics => ("get", "the metrics"),
+            Self::Rights => ("use", "the token"),
+            Self::IssueToken { .. } => ("issue", "a token"),
+            Self::RevokeToken { .. } => ("revoke", "a token"),
+            Self::Tokens => ("list", "the tokens"),
+            Self::BackUp { .. } => ("back up", "the fleet"),
             Self::Store(_) => ("use", "the store"),
             Self::JoinServer
             | Self::JoinServerV2

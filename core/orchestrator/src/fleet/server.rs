@@ -10,6 +10,7 @@
 //! | `port` | authenticates connections, and bounds what they can take |
 //! | `backend` | opens the store, which is Raft or the user's |
 //! | `metrics`, `census`, `space` | count the requests, the work and the store's bytes |
+//! | `tokens` | issues, lists and revokes tokens |
 //! | `records` | names the keys of the store |
 
 mod api;
@@ -21,11 +22,14 @@ mod port;
 pub(super) mod records;
 mod settings;
 mod space;
+mod tokens;
+
+pub use port::{Entrance, Guest, Guests, Visitor};
 
 use super::{
-    address::{parse_advertised, parse_bound},
-    connection::{check_same_fleet, parse_token},
+    address::{Address, parse_advertised, parse_bound},
     error::{Error, ErrorKind, Result},
+    grant::Grant,
     machine::Machine,
     network::NetworkSettings,
     status::Entry,
@@ -42,7 +46,7 @@ use luthier_sched::plugins;
 use luthier_store::Store;
 use luthier_store_raft::RaftStore;
 use metrics::Metrics;
-use port::Gate;
+use port::{Gate, Reception};
 use records::{AGENTS, BACKLOG, BY_AGENT, HOSTS, WITH_STEPS, WORK};
 use space::Space;
 use std::{fmt, ops::RangeInclusive, sync::Arc, time::Duration};
@@ -84,6 +88,7 @@ pub struct ServerBuilder<W, S: ?Sized = RaftStore> {
     has_quarantine: bool,
     network: Option<NetworkSettings>,
     add_scheduler: AddScheduler<W>,
+    pub(super) guests: Option<Guests>,
 }
 
 impl Server {
@@ -109,6 +114,7 @@ impl Server {
             has_quarantine: true,
             network: None,
             add_scheduler: leader::adding_scheduler(plugins::kubernetes),
+            guests: None,
         }
     }
 
@@ -210,8 +216,20 @@ impl<S: ?Sized> Server<S> {
     /// [`Invalid`](ErrorKind::Invalid) if `ttl` is zero or 1,024 tokens are valid, and
     /// [`Unavailable`](ErrorKind::Unavailable) without a majority.
     pub async fn issue_token(&self, role: Role, ttl: Duration) -> Result<String> {
-        let issued = self.backend.authority.issue_token(role, ttl).await;
-        Ok(issued.map_err(Error::membership)?.to_string())
+        tokens::issue(&self.backend.authority, role, None, ttl).await
+    }
+
+    /// Issues a client's token that has only the rights of `grant`, and expires after `ttl`.
+    ///
+    /// # Errors
+    /// As [`issue_token`](Self::issue_token), and [`Invalid`](ErrorKind::Invalid) if the scope is
+    /// malformed or may [operate](super::Capability::Operate).
+    pub async fn issue_token_with(&self, grant: &Grant, ttl: Duration) -> Result<String> {
+        tokens::issue(&self.backend.authority, Role::Client, Some(grant), ttl).await
+    }
+
+    pub(super) fn authority_pem(&self) -> &str {
+        self.backend.authority.keys().certificate()
     }
 
     /// Revokes an issued or a first token, given whole or by its ID, which is its third part.
@@ -226,13 +244,7 @@ impl<S: ?Sized> Server<S> {
     /// [`NotFound`](ErrorKind::NotFound) if there is no such token, [`Denied`](ErrorKind::Denied) if
     /// it is another fleet's, and [`Unavailable`](ErrorKind::Unavailable) without a majority.
     pub async fn revoke_token(&self, token: &str) -> Result<()> {
-        let authority = &self.backend.authority;
-        let whole = parse_token(token).ok();
-        if let Some(whole) = &whole {
-            check_same_fleet(whole, authority.keys().certificate())?;
-        }
-        let id = whole.as_ref().map_or(token, |whole| whole.id());
-        authority.revoke_token(id).await.map_err(Error::membership)
+        tokens::revoke(&self.backend.authority, token).await
     }
 
     /// Returns the store, for its members and for keys of your own. The fleet's keys
@@ -318,6 +330,20 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
         let space = Space::new(env, backend.store.clone(), backend.quota);
         let store = space.store();
 
+        let mut hosts = Vec::from_iter(ports.resolved.map(|it| it.ip().to_string()));
+        hosts.push(match &ports.advertised {
+            Address::Ip(address) => address.ip().to_string(),
+            Address::Name(host, _) => host.clone(),
+        });
+        let reception = (self.guests).map(|it| Reception::new(it, &backend.authority, hosts));
+        let reception = match reception.transpose() {
+            Ok(reception) => reception,
+            Err(error) => {
+                backend.stop().await;
+                return Err(error);
+            }
+        };
+
         if let Some(layout) = layout
             && let Err(error) = api::record_network(env, &*store, layout).await
         {
@@ -372,7 +398,13 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             self.backlog_limit,
             restored,
         );
-        let gate = Gate::new(&self.machine, &backend, space.clone(), api.clone());
+        let gate = Gate::new(
+            &self.machine,
+            &backend,
+            space.clone(),
+            api.clone(),
+            reception,
+        );
 
         let stop = CancelOnDrop::default();
         let terms = leader::campaign(

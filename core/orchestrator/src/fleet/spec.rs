@@ -1,7 +1,11 @@
 //! A spec as its client sent it. Another version of the user's type may not decode it, or only a
 //! part of it, so it is never encoded again.
 
-use super::{unknown::Unknown, work::Spec};
+use super::{
+    error::{Error, ErrorKind},
+    unknown::Unknown,
+    work::Spec,
+};
 use crate::panics::{Panicked, guarded};
 use luthier_sched::{PodInfo, Resources};
 use serde::{Deserialize, Serialize};
@@ -10,6 +14,11 @@ use std::{collections::BTreeMap, fmt};
 
 /// JSON that is passed on unchanged.
 pub(super) type Json = Box<RawValue>;
+
+pub(super) fn json(value: impl Serialize) -> Result<Json, Error> {
+    serde_json::value::to_raw_value(&value)
+        .map_err(|e| Error::new(ErrorKind::Failed, "encode", "a value", e))
+}
 
 /// The demands of a spec when it was stored, for the servers that cannot read them from it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

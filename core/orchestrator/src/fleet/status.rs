@@ -32,10 +32,11 @@ use super::{
     policy::Policy,
     spec::{self, Json, Needs},
     unknown::Unknown,
-    work::{Exit, Spec, State},
+    work::{Exit, Phase, Spec, State},
 };
 use course::Course;
 use format::{Format, StoredFate, StoredStatus};
+use luthier_sched::Resources;
 use restore::Restored;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -195,6 +196,11 @@ impl<W: Spec> Entry<W> {
             || spec::read(&self.spec, |spec: W| spec.is_exclusive()).unwrap_or(stored.is_none())
     }
 
+    /// Returns the requests that the spec had when it was stored, if they could be read.
+    pub(super) fn requests(&self) -> Option<Resources> {
+        self.needs.as_ref().map(Needs::requests)
+    }
+
     /// Returns the number of the run that `agent` should have.
     pub(super) fn wanted_run(&self, agent: &str) -> Option<u64> {
         let status = &self.status;
@@ -242,6 +248,10 @@ impl Status {
             Place::Occupied(_, Run::Running(addresses, _), _) => State::Running(addresses.clone()),
             Place::Ended { code, .. } => State::Exited(*code),
         }
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        Phase::new(&self.state(), self.is_deleting)
     }
 
     /// Returns the agent and the number of each run whose end is unconfirmed.

@@ -58,6 +58,64 @@ pub enum State {
     Exited(i32),
 }
 
+/// The state of a work in one word, as metrics, tables and the HTTP API name it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// It has no run yet.
+    Pending,
+    /// Its run is being set up.
+    Starting,
+    /// Its run is alive.
+    Running,
+    /// It has ended with the exit code 0.
+    Succeeded,
+    /// It has ended with another exit code.
+    Failed,
+    /// It was deleted, and a run has yet to stop.
+    Deleting,
+}
+
+impl Phase {
+    /// All phases, in the order of their declaration.
+    pub const ALL: [Self; 6] = [
+        Self::Pending,
+        Self::Starting,
+        Self::Running,
+        Self::Succeeded,
+        Self::Failed,
+        Self::Deleting,
+    ];
+
+    /// Returns the phase of `work`.
+    pub fn of<W>(work: &Work<W>) -> Self {
+        Self::new(&work.state, work.is_deleting)
+    }
+
+    pub(super) fn new(state: &State, is_deleting: bool) -> Self {
+        match state {
+            _ if is_deleting => Self::Deleting,
+            State::Pending => Self::Pending,
+            State::Starting => Self::Starting,
+            State::Running(_) => Self::Running,
+            State::Exited(0) => Self::Succeeded,
+            State::Exited(_) => Self::Failed,
+        }
+    }
+
+    /// Returns its name in lowercase.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Starting => "starting",
+            Self::Running => "running",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Deleting => "deleting",
+        }
+    }
+}
+
 /// A unit of work with its status.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -123,7 +181,8 @@ fn is_zero(count: &u32) -> bool {
 }
 
 impl<W> Work<W> {
-    /// Returns the ID that its latest run has in the agent's driver, or `None` before the first.
+    /// Returns the ID that its latest run has in the agent's driver, or `None` before the first. The
+    /// ID lacks the [scope](super::Grant) of the token that has read the work, as the name does.
     pub fn run_id(&self) -> Option<String> {
         let id = RunId {
             name: &self.name,

@@ -1,8 +1,8 @@
 //! The user's keys as a [`Store`], over a client's connections.
 
-use super::CALL_TIMEOUT;
+use super::link::Link;
 use crate::fleet::{
-    connection::{Connection, RETRY_DELAY},
+    connection::RETRY_DELAY,
     error::ErrorKind as Refusal,
     protocol::{
         Request,
@@ -29,7 +29,7 @@ use tokio::sync::mpsc;
 
 #[derive(Clone)]
 pub(super) struct RemoteStore {
-    connection: Arc<Connection>,
+    link: Arc<Link>,
     progress: Arc<Mutex<Progress>>,
 }
 
@@ -41,9 +41,9 @@ struct Progress {
 }
 
 impl RemoteStore {
-    pub(super) fn new(connection: Arc<Connection>) -> Self {
+    pub(super) fn new(link: Arc<Link>) -> Self {
         Self {
-            connection,
+            link,
             progress: Arc::default(),
         }
     }
@@ -57,13 +57,13 @@ impl RemoteStore {
             ErrorKind::Unavailable
         };
         let request = Request::Store(operation);
-        let env = &self.connection.machine.env;
+        let env = self.link.env();
 
         // An attempt is never cut short, since its outcome would then be unknown.
-        let deadline = env.now() + CALL_TIMEOUT;
+        let deadline = env.now() + self.link.call_timeout();
         let mut refusals = 0;
         let json: Json = loop {
-            let error = match self.connection.call(&request).await {
+            let error = match self.link.call(&request).await {
                 Ok(json) => break json,
                 Err(error) => error,
             };
@@ -73,9 +73,8 @@ impl RemoteStore {
                     continue;
                 }
                 // During an upgrade, another server may know the request.
-                Refusal::Invalid if refusals < self.connection.address_count() => {
+                Refusal::Invalid if self.link.try_another(refusals) => {
                     refusals += 1;
-                    self.connection.pass_over();
                     continue;
                 }
                 Refusal::Unavailable => ErrorKind::Unavailable,
@@ -199,7 +198,7 @@ impl Store for RemoteStore {
                 let _ = items.send(Err(error)).await; // the watch may have been dropped
             }
         };
-        let env = &self.connection.machine.env;
+        let env = self.link.env();
         env.spawn("fleet store watch", following).detach();
         Ok(stream::poll_fn(move |cx| watch.poll_recv(cx)).boxed())
     }
@@ -232,6 +231,6 @@ impl Store for RemoteStore {
 
 impl fmt::Debug for RemoteStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RemoteStore({:?})", self.connection.servers())
+        write!(f, "RemoteStore({:?})", self.link)
     }
 }

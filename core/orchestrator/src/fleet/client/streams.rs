@@ -68,7 +68,7 @@ impl<W: Spec> Client<W> {
             return Err(open.error(ErrorKind::Invalid, why));
         }
 
-        let socket = self.connection.upgrade(&open).await?;
+        let socket = self.link.upgrade(&open).await?;
         let connected = stream::connect(self.env(), socket, request).await;
         connected.map_err(|fault| match fault {
             Fault::Denied(cause) => open.error(ErrorKind::Denied, cause),

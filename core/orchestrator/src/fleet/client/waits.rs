@@ -3,10 +3,8 @@
 //! The first few are each held by a server, which takes a connection. All others share one feed of
 //! the names of changed work, and read theirs when it is named.
 
-use crate::fleet::{
-    connection::Connection,
-    protocol::{Page, Request, Topic},
-};
+use super::link::Link;
+use crate::fleet::protocol::{Page, Request, Topic};
 use luthier_env::{Task, lock};
 use std::{
     collections::BTreeMap,
@@ -52,12 +50,12 @@ impl Waits {
         self.held.try_acquire().ok()
     }
 
-    pub(super) fn subscribe(&self, connection: &Arc<Connection>, name: &str) -> Subscription {
+    pub(super) fn subscribe(&self, link: &Arc<Link>, name: &str) -> Subscription {
         let mut shared = lock(&self.feed);
         let feed = shared.upgrade().unwrap_or_else(|| {
             let waiters = Arc::default();
-            let following = follow(connection.clone(), Arc::clone(&waiters));
-            let task = connection.machine.env.spawn("fleet waits", following);
+            let following = follow(link.clone(), Arc::clone(&waiters));
+            let task = link.env().spawn("fleet waits", following);
             Arc::new(Feed { waiters, task })
         });
         *shared = Arc::downgrade(&feed);
@@ -83,16 +81,16 @@ impl Subscription {
     }
 }
 
-async fn follow(connection: Arc<Connection>, waiters: Arc<Waiters>) {
+async fn follow(link: Arc<Link>, waiters: Arc<Waiters>) {
     let mut bookmark = None;
     loop {
         let request = Request::Watch {
             topic: Topic::Names,
             bookmark: bookmark.take(),
         };
-        let Ok(page) = connection.call::<Page>(&request).await else {
+        let Ok(page) = link.call::<Page>(&request).await else {
             // Each wait meets a lasting error in its own read.
-            connection.machine.env.sleep(POLL_INTERVAL).await;
+            link.env().sleep(POLL_INTERVAL).await;
             wake(lock(&waiters).values());
             continue;
         };

@@ -1,7 +1,8 @@
 //! A client's cache of the work or the agents.
 
+use super::link::Link;
 use crate::fleet::{
-    connection::{Connection, RETRY_DELAY},
+    connection::RETRY_DELAY,
     error::{Error, ErrorKind, Result},
     protocol::{Page, Request, Topic},
     spec::Json,
@@ -54,11 +55,8 @@ pub(super) trait Item: Sized + Send + Sync + 'static {
     }
 }
 
-/// Starts to fill `cache`, in a task of the connection's machine.
-pub(super) fn start<T: Item>(
-    connection: Arc<Connection>,
-    cache: MemoryCache<String, T>,
-) -> Watch<T> {
+/// Starts to fill `cache`, in a task of the link's machine.
+pub(super) fn start<T: Item>(link: Arc<Link>, cache: MemoryCache<String, T>) -> Watch<T> {
     let (ended, end) = oneshot::channel();
     let watch = Watch {
         cache: Arc::new(cache),
@@ -70,13 +68,13 @@ pub(super) fn start<T: Item>(
         hashes: BTreeMap::new(),
         listed: None,
     };
-    let env = connection.machine.env.clone();
+    let env = link.env().clone();
     let check = env.check("watch", T::TOPIC.subject(), Impact::Unhealthy);
     let stop = watch.stop.0.clone();
     let task = async move {
         let error = luthier_env::select! {
             () = stop.cancelled() => return,
-            error = follower.follow(&connection, &check) => error,
+            error = follower.follow(&link, &check) => error,
         };
         let _ = ended.send(error); // the watch may have been dropped
         stop.cancelled().await; // the check fails for as long as the cache is in use
@@ -138,7 +136,7 @@ struct Follower<T> {
 }
 
 impl<T: Item> Follower<T> {
-    async fn follow(&mut self, connection: &Connection, check: &Check) -> Error {
+    async fn follow(&mut self, link: &Link, check: &Check) -> Error {
         let mut bookmark = None;
         let mut refusals = 0;
         loop {
@@ -146,7 +144,7 @@ impl<T: Item> Follower<T> {
                 topic: T::TOPIC,
                 bookmark: bookmark.clone(),
             };
-            let error = match connection.call::<Page>(&request).await {
+            let error = match link.call::<Page>(&request).await {
                 Ok(page) => {
                     check.passed();
                     refusals = 0;
@@ -163,13 +161,10 @@ impl<T: Item> Follower<T> {
             match error.kind() {
                 ErrorKind::Unavailable | ErrorKind::Failed => {}
                 // During an upgrade, another server may know the request.
-                ErrorKind::Invalid if refusals < connection.address_count() => {
-                    refusals += 1;
-                    connection.pass_over();
-                }
+                ErrorKind::Invalid if link.try_another(refusals) => refusals += 1,
                 _ => return error,
             }
-            connection.machine.env.sleep(RETRY_DELAY).await;
+            link.env().sleep(RETRY_DELAY).await;
         }
     }
 

@@ -14,6 +14,63 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::io::StreamReader;
 
+/// The request for a stream that [`Containers`] serves. A driver that serves it too gets the
+/// commands `logs` and `exec` of a `Program`, and the output on its status page.
+///
+/// Its JSON is `{"logs": {"follow": true, "tail": 10}}` or `{"exec": {"command": ["ls"]}}`.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum RunRequest {
+    /// The run's output, as text.
+    Logs(LogOptions),
+    /// A command in the run. The stream is that of [`Stream::from_session`].
+    Exec(Vec<String>),
+}
+
+impl RunRequest {
+    /// Decodes the request of [`Driver::open`](crate::fleet::Driver::open).
+    ///
+    /// # Errors
+    /// Fails if it has another form.
+    pub fn parse(request: Value) -> Result<Self, DriverError> {
+        match serde_json::from_value(request) {
+            Ok(Request::Logs(selection)) => Ok(Self::Logs(selection.into())),
+            Ok(Request::Exec { command }) => Ok(Self::Exec(command)),
+            Err(cause) => {
+                Err(format!("expected a request of Client::logs or Client::exec: {cause}").into())
+            }
+        }
+    }
+}
+
+impl From<RunRequest> for Value {
+    fn from(request: RunRequest) -> Self {
+        json!(match request {
+            RunRequest::Logs(options) => Request::Logs(options.into()),
+            RunRequest::Exec(command) => Request::Exec { command },
+        })
+    }
+}
+
+impl Stream {
+    /// Returns a driver's stream for [`RunRequest::Exec`]. Dropping it ends the command.
+    ///
+    /// The client's bytes are the command's stdin. The driver's are records: a length as four
+    /// big-endian bytes, and then that many bytes, of which the first is a tag. The tag 1 precedes
+    /// stdout, 2 stderr, and 3 the exit code as four big-endian bytes.
+    pub fn from_session(env: &Env, session: Session) -> Self {
+        exec::serve(env, session)
+    }
+
+    /// Returns the session of a client's stream for [`RunRequest::Exec`]. Errors name the work `name`.
+    pub fn into_session(self, env: &Env, name: &str) -> Session {
+        let (session, peer) = Session::new();
+        env.spawn("exec", exec::attend(name.to_owned(), self, peer))
+            .detach();
+        session
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum Request {
@@ -49,7 +106,7 @@ impl<W: Spec + ContainerSpec> Client<W> {
     /// As [`open`](Self::open). The driver refuses without [`Containers::with_logs`], before the
     /// container exists, and once the log was [removed](super::LogSettings::with_max_ended_runs).
     pub async fn logs(&self, name: &str, options: LogOptions) -> Result<Stream> {
-        self.open(name, json!(Request::Logs(options.into()))).await
+        self.open(name, RunRequest::Logs(options).into()).await
     }
 
     /// Runs `command`, an executable and its arguments, in the container of the work `name`.
@@ -61,11 +118,9 @@ impl<W: Spec + ContainerSpec> Client<W> {
     /// As [`open`](Self::open). The driver refuses without [`Containers::with_exec`], and unless the
     /// container is running.
     pub async fn exec(&self, name: &str, command: &[String]) -> Result<Session> {
-        let request = Request::Exec {
-            command: command.to_vec(),
-        };
-        let stream = self.open(name, json!(request)).await?;
-        Ok(self.exec_session(name, stream))
+        let request = RunRequest::Exec(command.to_vec());
+        let stream = self.open(name, request.into()).await?;
+        Ok(stream.into_session(self.env(), name))
     }
 
     /// [Runs](Self::exec) `command` in the run that `seen` shows, and in no later one.
@@ -73,19 +128,9 @@ impl<W: Spec + ContainerSpec> Client<W> {
     /// # Errors
     /// Those of `exec` and of [`open_run`](Self::open_run).
     pub async fn exec_in_run(&self, seen: &Work<W>, command: &[String]) -> Result<Session> {
-        let request = Request::Exec {
-            command: command.to_vec(),
-        };
-        let stream = self.open_run(seen, json!(request)).await?;
-        Ok(self.exec_session(&seen.name, stream))
-    }
-
-    fn exec_session(&self, name: &str, stream: Stream) -> Session {
-        let (session, peer) = Session::new();
-        self.env()
-            .spawn("exec", exec::attend(name.to_owned(), stream, peer))
-            .detach();
-        session
+        let request = RunRequest::Exec(command.to_vec());
+        let stream = self.open_run(seen, request.into()).await?;
+        Ok(stream.into_session(self.env(), &seen.name))
     }
 }
 
@@ -102,15 +147,12 @@ impl Containers {
         id: &str,
         request: Value,
     ) -> Result<Stream, DriverError> {
-        let request = serde_json::from_value(request);
-        match request
-            .map_err(|e| format!("expected a request of Client::logs or Client::exec: {e}"))?
-        {
-            Request::Logs(selection) => {
-                let text = StreamReader::new(self.read_log(id, selection.into()).await?);
+        match RunRequest::parse(request)? {
+            RunRequest::Logs(options) => {
+                let text = StreamReader::new(self.read_log(id, options).await?);
                 Ok(Stream::new(tokio::io::join(text, tokio::io::sink())))
             }
-            Request::Exec { command } => self.open_exec(id, command).await,
+            RunRequest::Exec(command) => self.open_exec(id, command).await,
         }
     }
 

@@ -16,7 +16,7 @@ const MAX_TXN_OPERATIONS: usize = 127;
 pub(in crate::fleet) const MAX_STORE_REQUEST_BYTES: usize = 2 << 20;
 
 /// A request for the user's keys. Its response is a `Result` whose error is a [`Fault`].
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(in crate::fleet) enum Operation {
     /// Returns the first [`Found`] keys.
     Range(Read),
@@ -94,6 +94,7 @@ impl<'de> Deserialize<'de> for Blob {
 }
 
 /// A transaction in the encoding of the store's log, in which no read is stale.
+#[derive(Clone)]
 pub(in crate::fleet) struct Transaction(pub(in crate::fleet) Txn);
 
 impl Serialize for Transaction {
@@ -112,6 +113,7 @@ impl<'de> Deserialize<'de> for Transaction {
 }
 
 /// A range, encoded as the only operation of a [`Transaction`].
+#[derive(Clone)]
 pub(in crate::fleet) struct Read(pub(in crate::fleet) RangeRequest);
 
 impl Serialize for Read {

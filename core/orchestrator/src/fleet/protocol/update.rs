@@ -5,7 +5,7 @@ use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize};
 
 /// A client's request to replace a spec.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(in crate::fleet) struct Update {
     pub(in crate::fleet) uid: u64,
     pub(in crate::fleet) revision: u64,
@@ -17,7 +17,7 @@ pub(in crate::fleet) struct Update {
 }
 
 /// The meaning of an update to one version of the spec's type.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(in crate::fleet) struct Effect {
     pub(in crate::fleet) needs_placement: bool,
     pub(in crate::fleet) is_exclusive: [bool; 2],

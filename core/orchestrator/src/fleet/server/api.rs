@@ -2,6 +2,7 @@
 
 mod agents;
 mod assignments;
+mod backups;
 mod changes;
 mod deletion;
 mod network;
@@ -10,6 +11,7 @@ mod releases;
 mod reports;
 mod restore;
 mod streams;
+mod summary;
 mod updates;
 mod user_keys;
 mod watch;
@@ -23,15 +25,17 @@ use super::{
     port::{Handler, Leg},
     records::{BACKLOG, LEADER, WORK, decode, name_of, write_entry},
     space::Space,
+    tokens,
 };
 use crate::{
     FencedStore, Mirror, Workload,
     fleet::{
         error::{Error, ErrorKind, Result},
+        grant::{Grant, Scope},
         names::{RunId, check_name},
         policy::Policy,
-        protocol::{Request, check_spec, store::Operation},
-        spec::{self, Json},
+        protocol::{MAX_BATCH_CREATIONS, Request, check_spec, store::Operation},
+        spec::{self, Json, json},
         status::Entry,
         work::{Spec, Work},
     },
@@ -39,12 +43,12 @@ use crate::{
 use agents::Agents;
 use assignments::Sessions;
 use async_trait::async_trait;
+use backups::Saving;
 use luthier_core::Cache;
 use luthier_env::Env;
 use luthier_membership::{AgentId, Authority, Caller, Role, ServerMonitor};
 use luthier_store::{Compare, KeyRange, KeyValue, Revision, Store, StoreExt, Txn};
 use network::Network;
-use serde::Serialize;
 use std::{sync::Arc, time::Duration};
 use streams::Streams;
 
@@ -56,6 +60,7 @@ pub(super) struct Api<W> {
     space: Arc<Space>,
     pub(super) authority: Arc<Authority>,
     agents: Agents,
+    saving: Arc<Saving>,
     streams: Arc<Streams>,
     metrics: Arc<Metrics>,
     network: Network<W>,
@@ -68,17 +73,29 @@ pub(super) struct Api<W> {
 
 #[async_trait]
 impl<W: Spec> Handler for Api<W> {
-    fn validate(&self, request: &Request) -> Result<()> {
+    fn validate(&self, request: &Request, grant: Option<&Grant>) -> Result<()> {
+        let check_grant = |name: &str, spec: &Json| {
+            let Some(grant) = grant.filter(|it| it.limits_specs()) else {
+                return Ok(());
+            };
+            match spec::read(spec, |spec: W| grant.objection(name, &spec)) {
+                Ok(None) => Ok(()),
+                Ok(Some(why)) => Err(request.error(ErrorKind::Denied, why)),
+                Err(cause) => Err(request.error(ErrorKind::Invalid, cause)),
+            }
+        };
         match request {
             Request::Create { name, spec } | Request::CreateWithPolicy { name, spec, .. } => {
                 check_spec("create", name, spec)?;
                 spec::decode::<W>(spec)
                     .map_err(|cause| request.error(ErrorKind::Invalid, cause))?;
-                check_name(name)
+                check_name(name)?;
+                check_grant(name, spec)
             }
             Request::Update { name, update } => {
                 check_spec("update", name, &update.spec)?;
-                check_name(name)
+                check_name(name)?;
+                check_grant(name, &update.spec)
             }
             Request::Get { name }
             | Request::DeleteUnchanged { name, .. }
@@ -93,6 +110,11 @@ impl<W: Spec> Handler for Api<W> {
                 .map_err(Error::membership),
             _ => Ok(()),
         }
+    }
+
+    fn concurrent_creations(&self) -> usize {
+        // Concurrent ones would all find the same room in the backlog.
+        self.backlog_limit.map_or(MAX_BATCH_CREATIONS, |_| 1)
     }
 
     async fn is_decided(&self, request: &Request) -> Result<bool> {
@@ -146,14 +168,14 @@ impl<W: Spec> Handler for Api<W> {
     }
 
     fn fail(&self, operation: &Operation, error: luthier_store::Error) -> Result<Json> {
-        user_keys::respond(operation, Err::<(), _>(error))
+        user_keys::respond(operation, &Scope::default(), Err::<(), _>(error))
     }
 
     fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
-    async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Json> {
+    async fn handle(&self, caller: &Caller<'_>, scope: &Scope, request: &Request) -> Result<Json> {
         use Caller::{Agent, Token};
         match (caller, request) {
             (Token(Role::Client), Request::Create { name, spec }) => {
@@ -164,9 +186,17 @@ impl<W: Spec> Handler for Api<W> {
             }
             (Token(Role::Client), Request::Get { name }) => {
                 let found = self.read(name).await?;
-                json(found.as_ref().map(work_of::<W>).transpose()?)
+                json(found.map(|kv| work_of::<W>(scope, &kv)).transpose()?)
             }
-            (Token(Role::Client), Request::List { after }) => json(self.page(after).await?),
+            (Token(Role::Client), Request::List { after }) => json(self.page(scope, after).await?),
+            (Token(Role::Client), Request::Summary { phase, after }) => {
+                json(summary::of_work(&self.env, &self.work, scope, *phase, after).await?)
+            }
+            (Token(Role::Client), Request::Usage { agents }) => {
+                json(summary::of_agents(&self.work, agents)?)
+            }
+            // The port has the grant, and returns it now that the token is confirmed.
+            (Token(Role::Client), Request::Rights) => json(()),
             (Token(Role::Client), Request::Delete { name, uid }) => {
                 json(self.delete(name, *uid, None).await?)
             }
@@ -179,13 +209,16 @@ impl<W: Spec> Handler for Api<W> {
                 },
             ) => json(self.delete(name, *uid, Some(*revision)).await?),
             (Token(Role::Client), Request::Update { name, update }) => {
-                json(self.update(name, update).await?)
+                let mut work = self.update(name, update).await?;
+                work.name = scope.strip(name).to_owned();
+                json(work)
             }
             (Token(Role::Client), Request::Wait { name, seen }) => {
-                json(watch::wait::<W>(&self.env, &*self.store, name, *seen).await?)
+                json(watch::wait::<W>(&self.env, &*self.store, scope, name, *seen).await?)
             }
             (Token(Role::Client), Request::Watch { topic, bookmark }) => {
-                let page = watch::page::<W>(&self.env, &*self.store, *topic, bookmark.as_ref());
+                let page =
+                    watch::page::<W>(&self.env, &*self.store, scope, *topic, bookmark.as_ref());
                 json(page.await.map_err(Error::store)?)
             }
             (Token(Role::Client), Request::Agents) => json(self.agents.list().await?),
@@ -216,7 +249,17 @@ impl<W: Spec> Handler for Api<W> {
                 json(leader.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
             }
             (Token(Role::Client), Request::Store(operation)) => {
-                user_keys::serve(&self.env, &*self.store, operation).await
+                user_keys::serve(&self.env, &*self.store, scope, operation).await
+            }
+            (Token(Role::Server), Request::IssueToken { role, grant, ttl }) => {
+                json(tokens::issue(&self.authority, *role, grant.as_ref(), *ttl).await?)
+            }
+            (Token(Role::Server), Request::RevokeToken { token }) => {
+                json(tokens::revoke(&self.authority, token).await?)
+            }
+            (Token(Role::Server), Request::Tokens) => json(tokens::list(&self.authority).await?),
+            (Token(Role::Server), Request::BackUp { nonce }) => {
+                json(self.saving.wait(*nonce).await?)
             }
             (Token(Role::Server), Request::JoinServer) => {
                 self.check_earlier_join().await?;
@@ -331,6 +374,7 @@ impl<W: Spec> Api<W> {
                 roster: backend.roster.clone().with_store(store.clone()),
                 timeout: agent_timeout,
             },
+            saving: Arc::new(Saving::new(env, address, backend.save.clone())),
             network: Network::new(env, store.clone(), work.clone()),
             sessions: Arc::new(Sessions::new(env, work.clone(), streams.clone())),
             streams,
@@ -357,6 +401,7 @@ impl<W: Spec> Api<W> {
                 timeout: self.agents.timeout,
             },
             network: Network::new(&self.env, store.clone(), self.work.fenced(term)),
+            saving: self.saving.clone(),
             sessions: self.sessions.clone(),
             streams: self.streams.clone(),
             metrics: self.metrics.clone(),
@@ -418,17 +463,18 @@ impl<W: Spec> Api<W> {
         }
     }
 
-    async fn page(&self, after: &str) -> Result<Vec<Json>> {
-        let mut keys = KeyRange::prefix(WORK).after(format!("{WORK}{after}").as_bytes());
+    async fn page(&self, scope: &Scope, after: &str) -> Result<Vec<Json>> {
+        let all = KeyRange::prefix(format!("{WORK}{scope}"));
+        let mut keys = all.after(format!("{WORK}{scope}{after}").as_bytes());
         loop {
             let found = pages::read(&*self.store, keys, None).await;
             let found = found.map_err(Error::store)?;
             // The mirror's health check reports a value that is no entry.
-            let works = found.kvs.iter().flat_map(work_of::<W>);
+            let works = found.kvs.iter().flat_map(|kv| work_of::<W>(scope, kv));
             let mut page = works.map(json).collect::<Result<Vec<_>>>()?;
             page.truncate(pages::fitting(page.iter().map(|work| work.get().len())));
             match found.kvs.last() {
-                Some(last) if page.is_empty() => keys = KeyRange::prefix(WORK).after(&last.key),
+                Some(last) if page.is_empty() => keys = all.after(&last.key),
                 _ => return Ok(page),
             }
         }
@@ -448,13 +494,15 @@ impl<W: Spec> Api<W> {
     }
 }
 
-fn work_of<W: Spec>(kv: &KeyValue) -> Result<Work<Json>> {
+/// Returns a work of `scope` as its callers see it.
+fn work_of<W: Spec>(scope: &Scope, kv: &KeyValue) -> Result<Work<Json>> {
     let entry: Entry<W> = decode(kv)?;
     let uid = entry.uid(kv.created);
-    Ok(entry.into_work(name_of(WORK, kv), uid, kv.modified.0))
+    Ok(entry.into_work(work_name(scope, kv), uid, kv.modified.0))
 }
 
-fn json(value: impl Serialize) -> Result<Json> {
-    serde_json::value::to_raw_value(&value)
-        .map_err(|e| Error::new(ErrorKind::Failed, "encode", "a value", e))
+fn work_name(scope: &Scope, kv: &KeyValue) -> String {
+    let mut name = name_of(WORK, kv);
+    name.drain(..name.len() - scope.strip(&name).len());
+    name
 }

@@ -16,6 +16,7 @@ use crate::{
         machine::PeerPort,
     },
 };
+use futures::future::BoxFuture;
 use luthier_env::CancelOnDrop;
 use luthier_membership::{
     Authority, Backups, Continuity, Member, Roster, ServerMonitor, SharedMember,
@@ -25,6 +26,10 @@ use luthier_store_raft::{RaftStore, Tls};
 use plugged::Listing;
 use std::sync::Arc;
 
+/// A function that saves a backup in the directory of the scheduled ones, and returns its name.
+pub(super) type Save =
+    Arc<dyn Fn() -> BoxFuture<'static, luthier_membership::Result<String>> + Send + Sync>;
+
 pub(super) struct Backend {
     pub(super) store: Arc<dyn Store>,
     pub(super) quota: u64,
@@ -33,6 +38,7 @@ pub(super) struct Backend {
     pub(super) roster: Roster,
     pub(super) tls: Tls,
     pub(super) servers: Servers,
+    pub(super) save: Option<Save>,
     pub(super) member: AnyMember,
 }
 

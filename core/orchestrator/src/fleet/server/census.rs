@@ -7,7 +7,7 @@ use crate::{
     Mirror, Record,
     fleet::{
         status::Entry,
-        work::{Spec, State},
+        work::{Phase, Spec},
     },
 };
 use futures::{FutureExt, StreamExt};
@@ -18,14 +18,6 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-const WORK_STATES: [&str; 6] = [
-    "pending",
-    "starting",
-    "running",
-    "succeeded",
-    "failed",
-    "deleting",
-];
 const CHANGES_PER_TURN: usize = 16_384;
 
 pub(super) struct Census {
@@ -41,8 +33,8 @@ pub(super) struct Holder {
 
 #[derive(Default)]
 struct Counts {
-    /// The number of works in each of the [`WORK_STATES`].
-    states: Mutex<[usize; WORK_STATES.len()]>,
+    /// The number of works in each phase.
+    states: Mutex<[usize; Phase::ALL.len()]>,
     /// The number of works that earlier servers cannot read.
     guarded: AtomicUsize,
     holders: MemoryCache<String, Holder>,
@@ -87,7 +79,8 @@ impl Census {
     }
 
     pub(super) fn works_by_state(&self) -> impl Iterator<Item = (&'static str, usize)> + use<> {
-        WORK_STATES.into_iter().zip(*lock(&self.counts.states))
+        let names = Phase::ALL.map(Phase::as_str);
+        names.into_iter().zip(*lock(&self.counts.states))
     }
 
     /// Returns the agents that have runs. An item changes with each work that has one there.
@@ -105,9 +98,9 @@ impl Counts {
             _ => return,
         };
         {
-            let [old, new] = [old, new].map(|entry| entry.map(|it| work_state(it)));
+            let [old, new] = [old, new].map(|entry| entry.map(|it| it.status.phase()));
             let mut states = lock(&self.states);
-            for (count, state) in states.iter_mut().zip(WORK_STATES) {
+            for (count, state) in states.iter_mut().zip(Phase::ALL) {
                 *count += usize::from(new == Some(state));
                 *count -= usize::from(old == Some(state));
             }
@@ -136,17 +129,6 @@ impl Counts {
             0 => self.holders.remove(&agent),
             runs => self.holders.put(agent.clone(), Holder { agent, runs }),
         }
-    }
-}
-
-fn work_state<W>(entry: &Entry<W>) -> &'static str {
-    match entry.status.state() {
-        _ if entry.status.is_deleting() => "deleting",
-        State::Pending => "pending",
-        State::Starting => "starting",
-        State::Running(_) => "running",
-        State::Exited(0) => "succeeded",
-        State::Exited(_) => "failed",
     }
 }
 

@@ -196,6 +196,8 @@ fn name_of(request: &Request) -> &'static str {
         Request::Open { .. } => "open",
         Request::Servers | Request::RemoveServer { .. } | Request::MoveServer { .. } => "servers",
         Request::Metrics => "metrics",
+        Request::Rights | Request::IssueToken { .. } | Request::RevokeToken { .. } => "tokens",
+        Request::BackUp { .. } => "backup",
         Request::Store(_) => "store",
         Request::Heartbeat { .. } => "heartbeat",
         Request::Network { .. } => "network",

@@ -1,10 +1,16 @@
 //! The server's port: it authenticates connections, and bounds what they can take.
 
+mod access;
 mod addresses;
 mod fairness;
+mod guests;
 mod handshakes;
 mod relay;
+mod requests;
 
+pub(super) use access::shown_key;
+pub(super) use guests::Reception;
+pub use guests::{Entrance, Guest, Guests, Visitor};
 pub(super) use relay::Leg;
 
 use super::{
@@ -14,6 +20,7 @@ use super::{
 };
 use crate::fleet::{
     error::{Error, ErrorKind, Result},
+    grant::{Grant, Scope},
     machine::{Listener, Machine, Socket},
     protocol::{
         EXCHANGE_TIMEOUT, Greeting, MAX_GREETING_BYTES, MAX_REQUEST_BYTES, Pace, Request, Response,
@@ -25,33 +32,41 @@ use crate::fleet::{
 use addresses::Addresses;
 use async_trait::async_trait;
 use fairness::{Fairness, Share};
+use guests::Arrival;
 use handshakes::{Handshake, Handshakes, Lobby};
 use luthier_env::{Cancel, Env, Impact, error_chain};
 use luthier_macros::compiled_once;
 use luthier_membership::{Authority, Caller, Continuity, Role, Session};
-use luthier_store::ErrorKind::Indeterminate;
+use serde::Deserialize;
 use serde_json::value::to_raw_value;
-use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
 use tokio::{
     io::AsyncReadExt,
-    sync::{Semaphore, SemaphorePermit},
+    sync::{OwnedSemaphorePermit, Semaphore},
 };
-use tokio_rustls::{TlsAcceptor, rustls::pki_types::CertificateDer, server::TlsStream};
+use tokio_rustls::{
+    TlsAcceptor,
+    rustls::{ServerConfig, pki_types::CertificateDer},
+    server::TlsStream,
+};
 
 /// Each of 16,384 agents has several.
 const MAX_AGENT_CONNECTIONS: usize = 65_536;
 const MAX_CLIENT_CONNECTIONS: usize = 16_384;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The time for which a request that waits for a change counts as being handled.
-const HELD_TURN: Duration = Duration::from_millis(5);
 
 #[async_trait]
 pub(super) trait Handler: Send + Sync {
-    /// Rejects a token holder's request that is malformed whatever the store has.
-    fn validate(&self, request: &Request) -> Result<()>;
+    /// Rejects a token holder's request that is malformed whatever the store has, or whose spec
+    /// exceeds the grant.
+    fn validate(&self, request: &Request, grant: Option<&Grant>) -> Result<()>;
 
-    async fn handle(&self, caller: &Caller<'_>, request: &Request) -> Result<Json>;
+    /// Handles a request whose names are the stored ones. The response has those of `scope`.
+    async fn handle(&self, caller: &Caller<'_>, scope: &Scope, request: &Request) -> Result<Json>;
+
+    /// Returns the number of the creations of one request that may be under way together.
+    fn concurrent_creations(&self) -> usize;
 
     /// Returns whether the store already has the outcome of a write, which then needs no space.
     async fn is_decided(&self, request: &Request) -> Result<bool>;
@@ -67,7 +82,8 @@ pub(super) trait Handler: Send + Sync {
 
 pub(super) struct Gate {
     env: Env,
-    tls: TlsAcceptor,
+    tls: Arc<ServerConfig>,
+    reception: Option<Reception>,
     authority: Arc<Authority>,
     /// It is `None` in the gate of the server's own loops, which need no token and no failover.
     servers: Option<Servers>,
@@ -76,22 +92,31 @@ pub(super) struct Gate {
     space: Arc<Space>,
     handler: Arc<dyn Handler>,
     descriptors: Option<usize>,
-    connections: Semaphore,
+    connections: Arc<Semaphore>,
     /// Clients are counted apart, so that a flood of them keeps no agent out.
-    clients: Fairness,
+    clients: Arc<Fairness>,
 }
 
 /// The place of an authenticated connection.
-enum Seat<'a> {
-    Client(Share<'a>),
-    Machine { _permit: SemaphorePermit<'a> },
+enum Seat {
+    Client(Share, Grant),
+    Machine { _permit: OwnedSemaphorePermit },
+}
+
+impl Seat {
+    fn grant(&self) -> Option<&Grant> {
+        match self {
+            Self::Client(_, grant) => Some(grant),
+            Self::Machine { .. } => None,
+        }
+    }
 }
 
 /// A connection whose caller is authenticated.
-struct Admitted<'a> {
+struct Admitted {
     stream: TlsStream<Socket>,
     session: Session,
-    seat: Seat<'a>,
+    seat: Seat,
     takes_receipts: bool,
 }
 
@@ -101,13 +126,15 @@ impl Gate {
         backend: &Backend,
         space: Arc<Space>,
         handler: Arc<dyn Handler>,
+        reception: Option<Reception>,
     ) -> Arc<Self> {
         // The store and the agents need descriptors too.
         let descriptors = machine.platform.max_descriptors();
         let clients = MAX_CLIENT_CONNECTIONS.min(descriptors.unwrap_or(usize::MAX) / 4 * 3);
         Arc::new(Self {
             env: machine.env.clone(),
-            tls: TlsAcceptor::from(backend.tls.server.clone()),
+            tls: backend.tls.server.clone(),
+            reception,
             authority: backend.authority.clone(),
             servers: Some(backend.servers.clone()),
             addresses: Addresses::default(),
@@ -115,7 +142,7 @@ impl Gate {
             space,
             handler,
             descriptors,
-            connections: Semaphore::new(MAX_AGENT_CONNECTIONS),
+            connections: Arc::new(Semaphore::new(MAX_AGENT_CONNECTIONS)),
             clients: Fairness::new(&machine.env, clients),
         })
     }
@@ -125,6 +152,7 @@ impl Gate {
         Arc::new(Self {
             env: self.env.clone(),
             tls: self.tls.clone(),
+            reception: None,
             authority: self.authority.clone(),
             servers: None,
             addresses: Addresses::default(),
@@ -132,7 +160,7 @@ impl Gate {
             space: self.space.clone(),
             handler,
             descriptors: None,
-            connections: Semaphore::new(0),
+            connections: Arc::new(Semaphore::new(0)),
             clients: Fairness::new(&self.env, MAX_CLIENT_CONNECTIONS),
         })
     }
@@ -174,23 +202,37 @@ impl Gate {
     }
 
     async fn converse(
-        &self,
+        self: &Arc<Self>,
         socket: Socket,
         source: &str,
         mut handshake: Handshake,
     ) -> io::Result<()> {
-        let Admitted {
-            mut stream,
-            session,
-            seat,
-            takes_receipts,
-        } = luthier_env::select! {
-            admitted = self.env.timeout(HANDSHAKE_TIMEOUT, self.admit(socket, source)) => {
+        let admission = async {
+            let stream = match &self.reception {
+                None => TlsAcceptor::from(self.tls.clone()).accept(socket).await?,
+                Some(reception) => match Box::pin(reception.receive(self, socket, source)).await? {
+                    Arrival::Fleet(stream) => *stream,
+                    Arrival::Guest(visit) => return Ok(ControlFlow::Break(visit)),
+                },
+            };
+            self.admit(stream, source).await.map(ControlFlow::Continue)
+        };
+        let admitted = luthier_env::select! {
+            admitted = self.env.timeout(HANDSHAKE_TIMEOUT, admission) => {
                 admitted.map_err(io::Error::other)??
             }
             _ = &mut handshake.evicted => return Err(io::Error::other("too many handshakes")),
         };
         handshake.succeeded();
+        let Admitted {
+            mut stream,
+            session,
+            seat,
+            takes_receipts,
+        } = match admitted {
+            ControlFlow::Continue(admitted) => admitted,
+            ControlFlow::Break(visit) => return visit.await,
+        };
 
         // The caller learns the cause when it connects again.
         let leg = luthier_env::select! {
@@ -207,7 +249,7 @@ impl Gate {
         &self,
         stream: &mut TlsStream<Socket>,
         session: &Session,
-        seat: &Seat<'_>,
+        seat: &Seat,
         takes_receipts: bool,
     ) -> io::Result<Leg> {
         loop {
@@ -222,8 +264,7 @@ impl Gate {
         }
     }
 
-    async fn admit(&self, socket: Socket, source: &str) -> io::Result<Admitted<'_>> {
-        let mut stream = self.tls.accept(socket).await?;
+    async fn admit(&self, mut stream: TlsStream<Socket>, source: &str) -> io::Result<Admitted> {
         let greeting = receive(&mut stream, MAX_GREETING_BYTES).await?;
         let greeting: Greeting = serde_json::from_slice(&greeting)?;
 
@@ -253,7 +294,7 @@ impl Gate {
         greeting: &Greeting,
         leaf: Option<&CertificateDer<'_>>,
         source: &str,
-    ) -> Result<(Session, Seat<'_>)> {
+    ) -> Result<(Session, Seat)> {
         let refused = |kind, why: String| Error::new(kind, "accept", "a connection", why);
         if greeting.version != VERSION {
             let theirs = greeting.version;
@@ -261,133 +302,56 @@ impl Gate {
             return Err(refused(ErrorKind::Invalid, why));
         }
 
-        if self.servers.is_none() {
-            let share = self.clients.connect(format!("a loop of {source}"))?;
-            return Ok((Session::in_process(Role::Client), Seat::Client(share)));
-        }
+        let session = match self.servers {
+            None => Session::in_process(Role::Client),
+            Some(_) => {
+                let bearer = greeting.bearer.as_deref();
+                let position = greeting.position.as_deref();
+                let session = self.authority.open_session(bearer, leaf, position).await;
+                session.map_err(Error::membership)?
+            }
+        };
+        let seat = self.seat(&session, source)?;
+        Ok((session, seat))
+    }
 
-        let bearer = greeting.bearer.as_deref();
-        let session = self
-            .authority
-            .open_session(bearer, leaf, greeting.position.as_deref())
-            .await;
-        let session = session.map_err(Error::membership)?;
-        if let Some(Role::Client | Role::Reader) = session.role() {
-            let id = session.token_id().unwrap_or_default();
-            let share = self
-                .clients
-                .connect(format!("the token {id:?} at {source}"))?;
-            return Ok((session, Seat::Client(share)));
+    fn seat(&self, session: &Session, source: &str) -> Result<Seat> {
+        let refused = |kind, why: String| Error::new(kind, "accept", "a connection", why);
+        let grant = match session.restriction() {
+            None => session.role().and_then(Grant::of_role),
+            Some(restriction) => Some(Grant::deserialize(restriction).map_err(|cause| {
+                let why =
+                    format!("this server's release cannot enforce the token's grant: {cause}");
+                refused(ErrorKind::Denied, why)
+            })?),
+        };
+
+        if let Some(grant) = grant {
+            let client = match session.token_id() {
+                Some(id) => format!("the token {id:?} at {source}"),
+                None => format!("a loop of {source}"),
+            };
+            return Ok(Seat::Client(self.clients.connect(client)?, grant));
         }
-        let _permit = self.connections.try_acquire().map_err(|_| {
+        let _permit = self.connections.clone().try_acquire_owned().map_err(|_| {
             let why = format!("the server has {MAX_AGENT_CONNECTIONS} connections of agents");
             refused(ErrorKind::Unavailable, why)
         })?;
-        Ok((session, Seat::Machine { _permit }))
-    }
-
-    /// Rejects what a token for `role` may not ask of this server. It needs no quorum.
-    fn authorize(&self, role: Role, request: &Request) -> Result<()> {
-        let is_allowed = match role {
-            Role::Reader => request.is_read(),
-            _ => request.role() == Some(role),
-        };
-        if !is_allowed {
-            let why = format!("the token for the role {role:?} does not allow this");
-            return Err(request.error(ErrorKind::Denied, why));
-        }
-
-        let why = match (request, &self.servers) {
-            (Request::JoinServer | Request::JoinServerV2, Some(Servers::Plugged(_))) => {
-                "its servers share a store; pass that to `with_store`"
-            }
-            (Request::JoinPluggedServer, Some(Servers::Raft(_))) => {
-                "its servers use Raft; start without `with_store`"
-            }
-            _ => return self.handler.validate(request),
-        };
-        Err(request.error(ErrorKind::Invalid, why))
-    }
-
-    /// Handles a client's request within its share of the server and of the store.
-    async fn handle_fairly(
-        &self,
-        session: &Session,
-        share: &Share<'_>,
-        request: &Request,
-    ) -> Result<Json> {
-        let turn = share.turn().await?;
-        let growth = request.growth();
-        if growth > 0
-            && let Err(error) = self.space.admit(&share.client, growth).await
-            && !self.handler.is_decided(request).await?
-        {
-            return match request {
-                Request::Store(operation) => self.handler.fail(operation, error),
-                _ => Err(Error::store(error)),
-            };
-        }
-
-        let mut handling = pin!(self.handle(session, request));
-        if request.is_held() {
-            if let Ok(result) = self.env.timeout(HELD_TURN, &mut handling).await {
-                return result;
-            }
-            drop(turn);
-        }
-        let result = handling.await;
-
-        // The deletion of running work begins with a put.
-        let has_failed = result
-            .as_ref()
-            .is_err_and(|e| *e.kind() == ErrorKind::Failed);
-        if has_failed && request.is_repeatable() && self.space.has_made_room().await {
-            return Box::pin(self.handle(session, request)).await;
-        }
-        result
-    }
-
-    /// Returns `result` once the store is known to have lost nothing. A lost record must not pass for
-    /// a deleted one: an agent would stop its work, and a loop would clean up after it.
-    async fn confirmed<T>(&self, result: Result<T>) -> Result<Result<T>> {
-        let is_answer = !matches!(&result, Err(e) if *e.kind() == ErrorKind::Unavailable);
-        if let Some(continuity) = self.continuity.as_ref().filter(|_| is_answer) {
-            Box::pin(continuity.confirm())
-                .await
-                .map_err(Error::membership)?;
-        }
-        Ok(result)
-    }
-
-    async fn handle(&self, session: &Session, request: &Request) -> Result<Json> {
-        let caller = self.authority.authenticate(session).await;
-        let caller = match caller.map_err(Error::membership)? {
-            Caller::Token(Role::Reader) if request.is_read() => Caller::Token(Role::Client),
-            caller => caller,
-        };
-        let response = self.handler.handle(&caller, request).await?;
-        if request.is_held() {
-            // The token may have been revoked during the wait.
-            self.authority
-                .authenticate(session)
-                .await
-                .map_err(Error::membership)?;
-        }
-        Ok(response)
+        Ok(Seat::Machine { _permit })
     }
 
     async fn exchange(
         &self,
         stream: &mut TlsStream<Socket>,
         session: &Session,
-        seat: &Seat<'_>,
+        seat: &Seat,
         pace: &Pace<'_>,
         takes_receipts: bool,
     ) -> io::Result<Option<Leg>> {
         let length = stream.read_u32().await? as usize;
         let is_large = (MAX_REQUEST_BYTES + 1..=MAX_STORE_REQUEST_BYTES).contains(&length);
         let (limit, _turn) = match seat {
-            Seat::Client(share) if is_large => match share.large_turn().await {
+            Seat::Client(share, _) if is_large => match share.large_turn().await {
                 Ok(turn) => (MAX_STORE_REQUEST_BYTES, Some(turn)),
                 Err(error) => {
                     let mut body = (&mut *stream).take(length as u64);
@@ -408,74 +372,18 @@ impl Gate {
         let mut upgraded = None;
         let result = match request.inspect(|it| self.handler.metrics().count_request(it)) {
             Ok(request @ (Request::Open { .. } | Request::Answer { .. })) => {
-                let leg = self.upgrade(session, seat, &request).await;
-                let leg = match leg {
-                    Ok(leg) => Ok(leg),
-                    refusal => self.confirmed(refusal).await.flatten(),
-                };
+                let leg = self.upgrade(session, seat, request).await;
                 leg.map(|leg| {
                     to_raw_value(&upgraded.insert(leg).run).expect("a string should encode")
                 })
             }
-            Ok(request) => self.dispatch(session, seat, &request).await,
+            Ok(request) => self.dispatch(session, seat, request).await,
             // Callers of earlier releases recognize an unknown request by serde's words.
             Err(cause) => Err(Error::new(ErrorKind::Invalid, "decode", "a request", cause)),
         };
         let response = self.response(session, result, is_unknown).await;
         pace.send_response(stream, &response).await?;
         Ok(upgraded)
-    }
-
-    async fn upgrade(&self, session: &Session, seat: &Seat<'_>, request: &Request) -> Result<Leg> {
-        if let Some(role) = session.role() {
-            self.authorize(role, request)?;
-        }
-        let caller = self
-            .authority
-            .authenticate(session)
-            .await
-            .map_err(Error::membership)?;
-
-        let client_seat = match seat {
-            Seat::Client(share) => Some(share.stream()?),
-            Seat::Machine { .. } => None,
-        };
-        let mut leg = self.handler.upgrade(&caller, request).await?;
-        leg.client_seat = client_seat;
-        Ok(leg)
-    }
-
-    async fn dispatch(
-        &self,
-        session: &Session,
-        seat: &Seat<'_>,
-        request: &Request,
-    ) -> Result<Json> {
-        if let Some(role) = session.role() {
-            self.authorize(role, request)?;
-        }
-        let result = match seat {
-            Seat::Client(share) => self.handle_fairly(session, share, request).await,
-            Seat::Machine { .. } => match self.handle(session, request).await {
-                Ok(no_news) if no_news.get() == "null" => return Ok(no_news),
-                result => result,
-            },
-        };
-        if let Request::Metrics = request {
-            return result;
-        }
-
-        self.confirmed(result)
-            .await
-            .unwrap_or_else(|error| match request {
-                // A refusal would make the client repeat a write that may have been applied.
-                Request::Store(operation) if !request.is_repeatable() => {
-                    let unknown =
-                        luthier_store::Error::new(Indeterminate, "write").with_source(error);
-                    self.handler.fail(operation, unknown)
-                }
-                _ => Err(error),
-            })
     }
 
     async fn response(

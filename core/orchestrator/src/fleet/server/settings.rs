@@ -53,6 +53,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             has_quarantine: self.has_quarantine,
             network: self.network,
             add_scheduler: self.add_scheduler,
+            guests: self.guests,
         }
     }
 

@@ -5,7 +5,7 @@ use crate::{
     Workload,
     fleet::{
         policy::Policy,
-        spec::{self, Json, Needs},
+        spec::{self, Json},
         work::{Spec, Work, bounded_message},
     },
     scheduling::{Demand, Fault},
@@ -100,7 +100,7 @@ impl<W: Spec> Entry<W> {
             .filter(|it| it.run == status.runs && it.code != 0);
         Some(Demand {
             pod: pod.map_err(Fault::undescribed),
-            last_requests: self.needs.as_ref().map(Needs::requests),
+            last_requests: self.requests(),
             stopping_on: status.strays.iter().map(|s| s.agent.clone()).collect(),
             stopping_as: self.former_pods(name),
             stuck_on: stuck.map(|s| s.agent.clone()).collect(),

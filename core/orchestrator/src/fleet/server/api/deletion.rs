@@ -9,6 +9,7 @@ use super::{Api, watch};
 use crate::Workload;
 use crate::fleet::{
     error::{Error, ErrorKind, Result},
+    grant::Scope,
     protocol::Sighting,
     server::records::{AGENTS, decode, write_entry},
     status::{Entry, Event},
@@ -68,7 +69,7 @@ impl<W: Spec> Api<W> {
     async fn until_gone(&self, name: &str, uid: u64) -> Result<()> {
         let mut seen = None;
         loop {
-            match watch::wait::<W>(&self.env, &*self.store, name, seen).await? {
+            match watch::wait::<W>(&self.env, &*self.store, &Scope::default(), name, seen).await? {
                 Sighting::Changed(revision, work) if work.uid == uid => seen = Some(revision),
                 Sighting::Unchanged => {}
                 Sighting::Changed(..) | Sighting::Missing => return Ok(()),

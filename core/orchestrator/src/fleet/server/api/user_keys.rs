@@ -7,8 +7,12 @@ mod watch;
 use super::json;
 use crate::fleet::{
     self,
+    grant::Scope,
     protocol::store::{Blob, Fault, Found, Operation, Outcome, Pair, Reply, Status, check_txn},
-    server::records::{USER, USER_COMPACTED},
+    server::{
+        port::shown_key,
+        records::{USER, USER_COMPACTED},
+    },
     spec::Json,
 };
 use bytes::Bytes;
@@ -33,22 +37,25 @@ const EXCESSIVE_PAIRS: usize = MAX_OUTCOME_BYTES / PAIR_OVERHEAD_BYTES;
 pub(super) async fn serve(
     env: &Env,
     store: &dyn Store,
+    scope: &Scope,
     operation: &Operation,
 ) -> fleet::Result<Json> {
     match operation {
-        Operation::Range(read) => respond(operation, range(store, read.0.clone()).await),
-        Operation::Txn(sent) => respond(operation, txn(store, sent.0.clone()).await),
-        Operation::Compact(revision) => respond(operation, compact(store, *revision).await),
-        Operation::Status => respond(operation, status(store).await),
-        Operation::Open(after) => respond(operation, watch::open(store, *after).await),
+        Operation::Range(read) => {
+            respond(operation, scope, range(store, scope, read.0.clone()).await)
+        }
+        Operation::Txn(sent) => respond(operation, scope, txn(store, scope, sent.0.clone()).await),
+        Operation::Compact(revision) => respond(operation, scope, compact(store, *revision).await),
+        Operation::Status => respond(operation, scope, status(store).await),
+        Operation::Open(after) => respond(operation, scope, watch::open(store, *after).await),
         Operation::Follow {
             keys,
             prev,
             cursor,
             is_prompt,
         } => {
-            let events = watch::follow(env, store, &keys.0.keys, *prev, *cursor, *is_prompt);
-            respond(operation, events.await)
+            let events = watch::follow(env, store, scope, &keys.0.keys, *prev, *cursor, *is_prompt);
+            respond(operation, scope, events.await)
         }
     }
 }
@@ -56,6 +63,7 @@ pub(super) async fn serve(
 /// Fails only if the client can safely send `operation` again.
 pub(super) fn respond(
     operation: &Operation,
+    scope: &Scope,
     result: Result<impl Serialize>,
 ) -> fleet::Result<Json> {
     let error = match result {
@@ -66,13 +74,18 @@ pub(super) fn respond(
         .subject()
         .strip_prefix(USER)
         .unwrap_or(error.subject());
-    match Fault::of(&error, subject, operation.writes()) {
+    let subject = shown_key(scope, Bytes::copy_from_slice(subject.as_bytes()));
+    match Fault::of(
+        &error,
+        &String::from_utf8_lossy(&subject),
+        operation.writes(),
+    ) {
         Some(fault) => json(Err::<(), _>(fault)),
         None => Err(fleet::Error::store(error)),
     }
 }
 
-async fn range(store: &dyn Store, mut request: RangeRequest) -> Result<Found> {
+async fn range(store: &dyn Store, scope: &Scope, mut request: RangeRequest) -> Result<Found> {
     check_retained(store, request.at).await?;
     request.keys = confined(&request.keys);
     if !request.count_only && !(1..PAGE_KEYS).contains(&request.limit) {
@@ -89,10 +102,10 @@ async fn range(store: &dyn Store, mut request: RangeRequest) -> Result<Found> {
         response.more |= last + 1 < response.kvs.len();
         response.kvs.truncate(last + 1);
     }
-    Ok(Encoder::default().found(response))
+    Ok(Encoder::new(scope).found(response))
 }
 
-async fn txn(store: &dyn Store, mut txn: Txn) -> Result<Outcome> {
+async fn txn(store: &dyn Store, scope: &Scope, mut txn: Txn) -> Result<Outcome> {
     check_txn(&txn)?;
     let mut revisions = vec![];
     confine(&mut txn, &mut revisions)?;
@@ -104,7 +117,7 @@ async fn txn(store: &dyn Store, mut txn: Txn) -> Result<Outcome> {
     } else {
         ErrorKind::TooLarge
     };
-    let mut encoder = Encoder::default();
+    let mut encoder = Encoder::new(scope);
     let outcome = encoder.outcome(store.txn(txn).await?);
     if encoder.bytes > MAX_OUTCOME_BYTES {
         let why = format!("it has run, but its response exceeds {MAX_OUTCOME_BYTES} bytes");
@@ -207,16 +220,20 @@ fn size(kv: &KeyValue) -> usize {
 }
 
 /// A converter of the store's responses, which removes the prefix and adds up their size.
-#[derive(Default)]
-struct Encoder {
+struct Encoder<'a> {
+    scope: &'a Scope,
     bytes: usize,
 }
 
-impl Encoder {
+impl<'a> Encoder<'a> {
+    fn new(scope: &'a Scope) -> Self {
+        Self { scope, bytes: 0 }
+    }
+
     fn pair(&mut self, kv: KeyValue) -> Pair {
         self.bytes += size(&kv);
         Pair {
-            key: Blob(kv.key.slice(USER.len()..)),
+            key: Blob(shown_key(self.scope, kv.key.slice(USER.len()..))),
             value: Blob(kv.value),
             created: kv.created.0,
             modified: kv.modified.0,

@@ -6,10 +6,11 @@
 use super::{
     agents, changes, json,
     pages::{self, MAX_READ_KEYS, PAGE_BYTES, size},
-    work_of,
+    work_name, work_of,
 };
 use crate::fleet::{
     error::{Error, Result},
+    grant::Scope,
     protocol::{Bookmark, Page, Sighting, Topic},
     server::records::{AGENTS, TIMELINES, WORK, name_of},
     spec::Json,
@@ -30,6 +31,7 @@ const PAGE_EVENTS: usize = 64;
 pub(super) async fn wait<W: Spec>(
     env: &Env,
     store: &dyn Store,
+    scope: &Scope,
     name: &str,
     seen: Option<u64>,
 ) -> Result<Sighting> {
@@ -56,7 +58,7 @@ pub(super) async fn wait<W: Spec>(
     }
     Ok(Sighting::Changed(
         kv.modified.0,
-        Box::new(work_of::<W>(&kv)?),
+        Box::new(work_of::<W>(scope, &kv)?),
     ))
 }
 
@@ -64,6 +66,7 @@ pub(super) async fn wait<W: Spec>(
 pub(super) async fn page<W: Spec>(
     env: &Env,
     store: &dyn Store,
+    scope: &Scope,
     topic: Topic,
     bookmark: Option<&Bookmark>,
 ) -> luthier_store::Result<Page> {
@@ -73,8 +76,8 @@ pub(super) async fn page<W: Spec>(
     if let Some(from) = bookmark.filter(|it| it.restored_at == restored_at && it.revision <= head.0)
     {
         let page = match from.listing_after {
-            Some(_) => list::<W>(store, topic, from.clone()).await,
-            None => follow::<W>(env, store, topic, from.clone(), head).await,
+            Some(_) => list::<W>(store, scope, topic, from.clone()).await,
+            None => follow::<W>(env, store, scope, topic, from.clone(), head).await,
         };
         match page {
             Err(error) if matches!(error.kind(), ErrorKind::Compacted { .. }) => {}
@@ -86,39 +89,42 @@ pub(super) async fn page<W: Spec>(
         revision: head.0,
         listing_after: None,
     };
-    list::<W>(store, topic, start).await
+    list::<W>(store, scope, topic, start).await
 }
 
 async fn list<W: Spec>(
     store: &dyn Store,
+    scope: &Scope,
     topic: Topic,
     mut bookmark: Bookmark,
 ) -> luthier_store::Result<Page> {
     let revision = Revision(bookmark.revision);
     let after = bookmark.listing_after.take();
     let prefix = match topic {
-        Topic::Work => WORK,
-        Topic::Agents => AGENTS,
+        Topic::Work => format!("{WORK}{scope}"),
+        Topic::Agents => AGENTS.to_owned(),
         Topic::Names => {
             return Ok(Page {
                 is_first: true,
                 items: vec![],
+                revisions: vec![],
                 bookmark,
             });
         }
     };
     let last = format!("{prefix}{}", after.as_deref().unwrap_or_default());
-    let keys = KeyRange::prefix(prefix).after(last.as_bytes());
+    let keys = KeyRange::prefix(prefix.clone()).after(last.as_bytes());
     let (mut items, has_more) = if let Topic::Agents = topic {
         // An item is made of other keys too, so the size of these does not bound it.
         let request = RangeRequest::new(keys).with_revision(revision);
         let found = store.range(request.with_limit(MAX_READ_KEYS)).await?;
-        let names = found.kvs.iter().map(|kv| name_of(prefix, kv));
+        let names = found.kvs.iter().map(|kv| name_of(&prefix, kv));
         let items = agent_items(store, names.collect(), revision).await?;
         (items, found.more)
     } else {
         let found = pages::read(store, keys, Some(revision)).await?;
-        (found.kvs.iter().map(work_item::<W>).collect(), found.more)
+        let items = found.kvs.iter().map(|kv| work_item::<W>(scope, kv));
+        (items.collect(), found.more)
     };
 
     let sizes = items
@@ -132,6 +138,7 @@ async fn list<W: Spec>(
     Ok(Page {
         is_first: after.is_none(),
         items,
+        revisions: vec![],
         bookmark,
     })
 }
@@ -139,12 +146,13 @@ async fn list<W: Spec>(
 async fn follow<W: Spec>(
     env: &Env,
     store: &dyn Store,
+    scope: &Scope,
     topic: Topic,
     mut bookmark: Bookmark,
     head: Revision,
 ) -> luthier_store::Result<Page> {
     let keys = match topic {
-        Topic::Work | Topic::Names => KeyRange::prefix(WORK),
+        Topic::Work | Topic::Names => KeyRange::prefix(format!("{WORK}{scope}")),
         Topic::Agents => agents::keys(),
     };
     let after = Revision(bookmark.revision);
@@ -155,9 +163,13 @@ async fn follow<W: Spec>(
     };
     let changes = next_changes(env, store, keys, after, after < head, is_full).await?;
     let kvs = changes.events.iter().map(|event| &event.kv);
+    let revisions = match topic {
+        Topic::Work => kvs.clone().map(|kv| kv.modified.0).collect(),
+        Topic::Names | Topic::Agents => vec![],
+    };
     let items = match topic {
-        Topic::Work => kvs.map(work_item::<W>).collect(),
-        Topic::Names => kvs.map(|kv| (name_of(WORK, kv), None)).collect(),
+        Topic::Work => kvs.map(|kv| work_item::<W>(scope, kv)).collect(),
+        Topic::Names => kvs.map(|kv| (work_name(scope, kv), None)).collect(),
         Topic::Agents => {
             let names = kvs.filter_map(agents::owner).collect();
             agent_items(store, names, changes.revision).await?
@@ -167,6 +179,7 @@ async fn follow<W: Spec>(
     Ok(Page {
         is_first: false,
         items,
+        revisions,
         bookmark,
     })
 }
@@ -201,8 +214,9 @@ async fn next_changes(
 }
 
 /// A deletion has an empty value. It and a damaged entry, which no list shows, become removals.
-fn work_item<W: Spec>(kv: &KeyValue) -> (String, Option<Json>) {
-    (name_of(WORK, kv), work_of::<W>(kv).and_then(json).ok())
+fn work_item<W: Spec>(scope: &Scope, kv: &KeyValue) -> (String, Option<Json>) {
+    let work = work_of::<W>(scope, kv).and_then(json);
+    (work_name(scope, kv), work.ok())
 }
 
 async fn agent_items(

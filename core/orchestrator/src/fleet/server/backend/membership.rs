@@ -132,6 +132,7 @@ impl Membership {
                     roster: member.roster().clone(),
                     tls,
                     servers: Servers::Raft(store.clone()),
+                    save: (self.backups.clone()).map(|it| Arc::new(member.backing_up(it)) as _),
                     member: AnyMember::Raft(member, peers),
                 };
                 Ok((backend, store))
@@ -242,6 +243,7 @@ impl Membership {
             roster: member.roster().clone(),
             tls: member.tls().clone(),
             servers: Servers::Plugged(listings),
+            save: None,
             member: AnyMember::Plugged(member, stop),
         })
     }

@@ -25,7 +25,7 @@ const CONNECTIONS_PER_SPARE: usize = 7;
 
 pub(super) struct Fairness {
     env: Env,
-    connections: Semaphore,
+    connections: Arc<Semaphore>,
     seats: Seats,
     /// The clients that have a connection.
     clients: Mutex<BTreeMap<String, Usage>>,
@@ -43,32 +43,32 @@ struct Seats {
 }
 
 /// One connection's access to the share of its client.
-pub(super) struct Share<'a> {
+pub(super) struct Share {
     pub(super) client: String,
     own: Arc<Seats>,
     streams: Arc<Semaphore>,
-    all: &'a Fairness,
-    _connection: SemaphorePermit<'a>,
+    all: Arc<Fairness>,
+    _connection: OwnedSemaphorePermit,
 }
 
 /// A seat among those of the client, and one among those of the server.
 pub(super) type Turn<'a> = [SemaphorePermit<'a>; 2];
 
 impl Fairness {
-    pub(super) fn new(env: &Env, connections: usize) -> Self {
-        Self {
+    pub(super) fn new(env: &Env, connections: usize) -> Arc<Self> {
+        Arc::new(Self {
             env: env.clone(),
-            connections: Semaphore::new(connections),
+            connections: Arc::new(Semaphore::new(connections)),
             seats: Seats::new(MAX_REQUESTS, MAX_LARGE_REQUESTS),
             clients: Mutex::default(),
-        }
+        })
     }
 
-    pub(super) fn connect(&self, client: String) -> Result<Share<'_>> {
+    pub(super) fn connect(self: &Arc<Self>, client: String) -> Result<Share> {
         let mut clients = lock(&self.clients);
         let held = clients.get(&client).map_or(0, |usage| usage.connections);
         let free = self.connections.available_permits();
-        let connection = self.connections.try_acquire().ok();
+        let connection = self.connections.clone().try_acquire_owned().ok();
         let Some(connection) = connection.filter(|_| held < free * CONNECTIONS_PER_SPARE) else {
             let why = format!(
                 "too many connections: {client} has {held}, and {free} remain for other clients"
@@ -94,7 +94,7 @@ impl Fairness {
             client,
             own: usage.seats.clone(),
             streams: usage.streams.clone(),
-            all: self,
+            all: self.clone(),
             _connection: connection,
         })
     }
@@ -109,7 +109,7 @@ impl Seats {
     }
 }
 
-impl Share<'_> {
+impl Share {
     /// Waits until a request may be handled.
     pub(super) async fn turn(&self) -> Result<Turn<'_>> {
         self.take(&self.own.requests, &self.all.seats.requests)
@@ -150,7 +150,7 @@ impl Share<'_> {
     }
 }
 
-impl Drop for Share<'_> {
+impl Drop for Share {
     fn drop(&mut self) {
         let mut clients = lock(&self.all.clients);
         if let Some(usage) = clients.get_mut(&self.client) {

@@ -2,6 +2,7 @@
 
 use super::{Encoder, PAGE_BYTES, check_retained, confined};
 use crate::fleet::{
+    grant::Scope,
     protocol::store::{Cursor, Events},
     server::{api::changes, records::TIMELINES},
 };
@@ -31,6 +32,7 @@ pub(super) async fn open(store: &dyn Store, after: Option<u64>) -> Result<Cursor
 pub(super) async fn follow(
     env: &Env,
     store: &dyn Store,
+    scope: &Scope,
     keys: &KeyRange,
     prev: bool,
     cursor: Cursor,
@@ -52,7 +54,7 @@ pub(super) async fn follow(
         (true, false) => None,
     };
     Ok(match found {
-        Some((first, watch)) => page(cursor, first, watch),
+        Some((first, watch)) => page(scope, cursor, first, watch),
         None => Events {
             events: vec![],
             cursor,
@@ -61,10 +63,10 @@ pub(super) async fn follow(
 }
 
 /// Returns the events of `first` that follow `cursor`, and those that are ready behind it.
-fn page(mut cursor: Cursor, first: Changes, mut watch: WatchStream) -> Events {
+fn page(scope: &Scope, mut cursor: Cursor, first: Changes, mut watch: WatchStream) -> Events {
     // The next request meets an error again.
     let ready = std::iter::from_fn(|| changes::next(&mut watch).now_or_never()?.ok());
-    let mut encoder = Encoder::default();
+    let mut encoder = Encoder::new(scope);
     let mut events = vec![];
     for changes in [first].into_iter().chain(ready) {
         if changes.revision.0 <= cursor.revision {
