@@ -22,6 +22,7 @@
 //! | `operator` | informers, election and helpers for controllers; [`Builder::with_loop`] |
 //! | `orchestrator` | [`orchestrator`], [`sched`](crate::sched), [`runtime`](crate::runtime) and [`net`](crate::net), still without Kubernetes types |
 //! | `fleet` | [`fleet`](crate::fleet): servers on Raft, agents and a client, without Kubernetes types |
+//! | `program` | [`fleet::Program`](crate::fleet::Program): the commands, the HTTP API and the status page of a fleet |
 //! | `fleet-network` | routes or a mesh, and names, between a fleet's containers |
 //! | `membership` | [`membership`]: the identity, keys, tokens and backups of servers on Raft |
 //! | `testing` | [`testing`](crate::testing) |

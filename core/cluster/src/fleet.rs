@@ -139,6 +139,9 @@
 //! # Tasks
 //! | to | use | further feature |
 //! |---|---|---|
+//! | get commands, an HTTP API and a status page | [`Program`], [`program`] | `program` |
+//! | run processes without writing a driver | [`processes`] | |
+//! | give each team its own work | [`Grant`], [`Server::issue_token_with`] | |
 //! | choose where a work runs | [`Spec::describe`], [`NodeSelector`], [`Agent::with_label`] | |
 //! | restart a work, or give it a deadline | [`Spec::policy`], [`Policy`] | |
 //! | change or delete work | [`Client::update`], [`Client::delete`] | |
@@ -169,12 +172,16 @@ pub use luthier_env::{Env, Task, error_chain};
 #[cfg(feature = "fleet")]
 #[doc(inline)]
 pub use luthier_orchestrator::fleet::{
-    Agent, AgentStatus, Availability, Backup, Backups, Client, Driver, DriverError, Error,
-    ErrorKind, Exit, Loss, Machine, MachineHealth, MachineReason, MachineState, Policy, Restart,
-    Result, Role, Server, ServerBuilder, ServerStatus, Spec, State, Stream, Watch, Work,
+    Agent, AgentStatus, Availability, Backup, Backups, Capability, Client, Driver, DriverError,
+    Error, ErrorKind, Exit, Grant, Loss, Machine, MachineHealth, MachineReason, MachineState,
+    Policy, Restart, Result, Role, RunRequest, Server, ServerBuilder, ServerStatus, Spec, State,
+    Stream, TokenStatus, Watch, Work,
 };
 #[doc(inline)]
 pub use luthier_orchestrator::{Mirror, MirrorBuilder, Record};
+#[cfg(feature = "program")]
+#[doc(inline)]
+pub use luthier_program::Program;
 #[doc(inline)]
 pub use luthier_sched::{NodeSelector, PodInfo, PodSelector, Resources};
 
@@ -242,6 +249,20 @@ pub mod parts {
     pub use luthier_orchestrator::{
         ConditionalElector, FencedStore, Host, LeasedKey, SchedulingLoop, StoreElector, Workload,
     };
+}
+
+/// The driver for work that runs as plain processes, which outlive their agent.
+#[cfg(feature = "fleet")]
+pub mod processes {
+    #[doc(inline)]
+    pub use luthier_processes::*;
+}
+
+/// The types with which a [`Program`] takes commands, flags and routes of your own.
+#[cfg(feature = "program")]
+pub mod program {
+    #[doc(inline)]
+    pub use luthier_program::*;
 }
 
 /// Namespaces in which an agent runs containers and their network without root.

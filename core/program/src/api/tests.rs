@@ -1,0 +1,7 @@
+//! Tests of the API of a real server on loopback.
+
+mod bounds;
+mod collections;
+mod fixture;
+mod rights;
+mod streams;
