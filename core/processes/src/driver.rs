@@ -43,14 +43,14 @@ const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The [`Driver`] for work of the type `W` that runs as a process on the agent's machine.
 ///
-/// Each run has an empty working directory, a log of its first 16 MiB of output, and a supervisor as
-/// its parent. The supervisor is [this program](crate::run_if_asked), and outlives the agent.
+/// Each run has an empty working directory, a log of its first 16 MiB of output, and a supervisor
+/// as its parent. The supervisor is [this program](crate::run_if_asked), and outlives the agent.
 /// Clones share their runs.
 ///
 /// # Guarantees
 /// - The next agent adopts each run, with the exit code of one that has ended meanwhile.
-/// - While a run lives, its detail is `{"ready": true}`. After its exit, the detail is the text that
-///   it has written to the file `$JOB_RESULT`, or else null.
+/// - While a run lives, its detail is `{"ready": true}`. After its exit, the detail is the text
+///   that it has written to the file `$JOB_RESULT`, or else null.
 /// - A result above 2 KiB, a missing program, a reboot or a killed supervisor gives the code 125.
 /// - An update keeps the run if its [`ProcessConfig`] is unchanged.
 /// - It serves [`RunRequest::Logs`] with `follow`, `tail` and `limit`, and refuses other options.
@@ -94,7 +94,8 @@ struct PlainLogRequest {
 }
 
 impl<W> Processes<W> {
-    /// Creates a driver that keeps its files in `directory`, and adopts the runs that it finds there.
+    /// Creates a driver that keeps its files in `directory`, and adopts the runs that it finds
+    /// there.
     ///
     /// # Errors
     /// The directory cannot be created or read, or has a run in the format of a newer release.
@@ -164,7 +165,8 @@ impl<W> Processes<W> {
         mkfifo(&directory.control(), Mode::S_IRUSR | Mode::S_IWUSR)?;
         directory.write_config(config)?;
 
-        // The supervisor's end is a writer too, so that it reads no end of file when the agent exits.
+        // The supervisor's end is a writer too, so that it reads no end of file when the agent
+        // exits.
         let input = File::options()
             .read(true)
             .write(true)

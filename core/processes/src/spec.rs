@@ -15,8 +15,9 @@ pub trait ProcessSpec: Send + Sync + 'static {
 
 /// The command, the variables and the grace period of a run.
 ///
-/// It is a [`ProcessSpec`] itself, so a driver that wraps [`Processes`](crate::Processes) can compute
-/// one on the agent's machine. A run with an invalid one exits with code 125 and the reason.
+/// It is a [`ProcessSpec`] itself, so a driver that wraps [`Processes`](crate::Processes) can
+/// compute one on the agent's machine. A run with an invalid one exits with code 125 and the
+/// reason.
 // A run's directory stores it, so a new field needs a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

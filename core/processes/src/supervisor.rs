@@ -115,8 +115,8 @@ async fn supervise(directory: &RunDir) -> io::Result<()> {
 }
 
 fn config_of(directory: &RunDir) -> io::Result<ProcessConfig> {
-    // An agent of the job pool of 0.1 stores none, and runs `supervise DIRECTORY -- COMMAND`. Without
-    // /proc, it starts the new program once an upgrade has replaced the file.
+    // An agent of the job pool of 0.1 stores none, and runs `supervise DIRECTORY -- COMMAND`.
+    // Without /proc, it starts the new program once an upgrade has replaced the file.
     let of_arguments = || ProcessConfig::new(std::env::args().skip(4));
     let config = directory.read_config()?.unwrap_or_else(of_arguments);
     config.validate()?;
