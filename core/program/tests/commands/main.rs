@@ -1,0 +1,7 @@
+//! The commands of the example `arena`, as real processes.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod dev;
+mod files;
+mod sandbox;
+mod servers;
