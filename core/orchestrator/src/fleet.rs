@@ -46,8 +46,8 @@
 //!   if it is of a later release and has not restarted. Such a server re-encodes the specs it writes.
 //! - A client token allows all calls for work, objects and machines, and a [reader's](Role::Reader) all
 //!   reads. A [`Grant`] allows less. Only the server token issues tokens and asks for backups.
-//! - For the bounds below, a *caller* is one token at one IP address. Issue a token to each program
-//!   that must not share them.
+//! - For the bounds below, a *caller* is one token at one IP address, or all tokens of one scope.
+//!   Issue a token to each program that must not share them.
 //! - A restore forgets the runs and exits since its backup, so exclusive work then waits for
 //!   [`Client::confirm_restore`]. An agent of a release without that call may exceed its capacity
 //!   while it stops those runs.

@@ -6,6 +6,7 @@ use crate::{
     strict::{self, Mistake},
     views::{ObjectView, Schemas},
 };
+use luthier_merge::reencode;
 use luthier_orchestrator::fleet::kit::check_name;
 use luthier_store::{
     Compare, Delete, KeyRange, KeyValue, Put, RangeRequest, Revision, Store, StoreExt, Txn,
@@ -23,6 +24,8 @@ pub(crate) struct Kind {
     pub(crate) schemas: Schemas,
     /// Checks an input against the type, and returns it as the type writes it.
     pub(crate) check: fn(&Value) -> Result<Value, Mistake>,
+    /// Returns whether two values differ at most in omitted defaults and in the order of sets.
+    pub(crate) is_same: fn(&Value, &Value) -> bool,
     /// Returns a stored value as the type writes it.
     reencode: fn(&[u8]) -> serde_json::Result<Value>,
 }
@@ -30,6 +33,8 @@ pub(crate) struct Kind {
 /// The objects of one page of a list.
 pub(crate) struct Page {
     pub(crate) objects: Vec<Object>,
+    /// The names of those that do not decode, each with the reason.
+    pub(crate) undecodable: Vec<(String, String)>,
     pub(crate) revision: u64,
     /// The name after which the list goes on, unless it is complete.
     pub(crate) next: Option<String>,
@@ -47,6 +52,7 @@ impl Kind {
                     message: cause.to_string(),
                 })
             },
+            is_same: |a, b| luthier_merge::is_same(&a.to_string(), &b.to_string(), &reencode::<T>),
             reencode: |stored| serde_json::to_value(serde_json::from_slice::<T>(stored)?),
         }
     }
@@ -84,7 +90,6 @@ impl Kind {
     }
 
     /// Returns at most `limit` objects after a name, as they were at a revision, or else the first.
-    /// It leaves out those that do not decode.
     pub(crate) async fn page(
         &self,
         store: &dyn Store,
@@ -100,8 +105,17 @@ impl Kind {
         let found = store.range(request).await?;
 
         let last = found.kvs.last().filter(|_| found.more);
+        let mut objects = vec![];
+        let mut undecodable = vec![];
+        for kv in &found.kvs {
+            match self.decode(kv) {
+                Ok(object) => objects.push(object),
+                Err(error) => undecodable.push((self.name_of(kv), error.to_string())),
+            }
+        }
         Ok(Page {
-            objects: found.kvs.iter().flat_map(|kv| self.decode(kv)).collect(),
+            objects,
+            undecodable,
             revision: revision.unwrap_or(found.revision).0,
             next: last.map(|kv| self.name_of(kv)),
         })

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use http::{
     HeaderValue, Response, StatusCode,
-    header::{CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE},
+    header::{CONTENT_TYPE, ETAG, RETRY_AFTER, SEC_WEBSOCKET_VERSION, UPGRADE, WWW_AUTHENTICATE},
 };
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
@@ -63,11 +63,16 @@ pub(crate) fn refusal(error: ApiError) -> Reply {
     let status = error.status;
     let body = line(&ErrorView::from(error)).expect("a number and texts should encode");
     let mut reply = whole(status, JSON, body);
-    let (name, value) = match status {
-        StatusCode::UNAUTHORIZED => (WWW_AUTHENTICATE, "Bearer"),
-        StatusCode::SERVICE_UNAVAILABLE => (RETRY_AFTER, "1"),
-        _ => return reply,
+    let headers: &[_] = match status {
+        StatusCode::UNAUTHORIZED => &[(WWW_AUTHENTICATE, "Bearer")],
+        StatusCode::UPGRADE_REQUIRED => &[(UPGRADE, "websocket"), (SEC_WEBSOCKET_VERSION, "13")],
+        StatusCode::SERVICE_UNAVAILABLE => &[(RETRY_AFTER, "1")],
+        _ => &[],
     };
-    (reply.headers_mut()).insert(name, HeaderValue::from_static(value));
+    for (name, value) in headers {
+        reply
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
     reply
 }

@@ -153,7 +153,7 @@ pub(crate) struct Event<T> {
     /// The value of `since` with which a later watch misses nothing after this event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cursor: Option<String>,
-    /// The cause of the end of the watch.
+    /// The cause of the end of the watch, or the reason why a changed item has no `object`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<ErrorView>,
 }

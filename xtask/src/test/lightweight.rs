@@ -22,6 +22,8 @@ const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
     "luthier-net-node",
     "luthier-containers",
     "luthier-orchestrator",
+    "luthier-processes",
+    "luthier-program",
     "luthier-example-fleet",
     "luthier-example-job-pool",
     "luthier-example-node-network",

@@ -36,10 +36,12 @@ const MAX_SCOPE_BYTES: usize = 30;
 ///   error tells it of other work. It cannot read the agents, the servers or the metrics.
 /// - Its work can only join a [service](super::Service) whose whole name is in the scope, and cannot
 ///   publish a port, since all agents share those.
+/// - Its work has the [policy](Spec::policy) that the servers' version of the type gives it.
 /// - Agents, drivers, loops and tokens without a scope see the whole name.
 ///
 /// # Caveats
 /// - Work that already has a name with the prefix belongs to the scope.
+/// - The limits apply to what the token writes. A loop must check what it copies from a tenant's object.
 /// - Tenants share the machines, the network and the store's quota. The spec's type and the driver
 ///   decide what a run can reach, and what its constraints can select.
 /// - A server of a release without grants denies the token.
@@ -181,7 +183,18 @@ impl Grant {
     }
 
     /// Returns the reason why the holder may not give `spec` to the work `name`, if there is one.
-    pub(super) fn objection(&self, name: &str, spec: &impl Spec) -> Option<String> {
+    /// `has_own_policy` is set if the request derives another policy from it than the server does.
+    pub(super) fn objection(
+        &self,
+        name: &str,
+        spec: &impl Spec,
+        has_own_policy: bool,
+    ) -> Option<String> {
+        if has_own_policy && self.scope.is_some() {
+            let why = "a token with a scope must use the servers' version of the spec's type, \
+                       which gives this spec another policy";
+            return Some(why.to_owned());
+        }
         let priority = spec.describe(PodInfo::new(name)).priority;
         if let Some(limit) = self.max_priority().filter(|limit| priority > *limit) {
             return Some(format!(

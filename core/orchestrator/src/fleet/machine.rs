@@ -6,12 +6,14 @@ use futures::{StreamExt, stream::BoxStream};
 use luthier_env::{Disk, Env, RealDisk};
 use luthier_membership::Folder;
 use luthier_store_raft::{Options, TcpTransport, Tls, Transport};
+use socket2::{SockRef, TcpKeepalive};
 use std::{
     fmt::Debug,
     io,
     net::{IpAddr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -19,6 +21,8 @@ use tokio::{
 };
 
 const BACKLOG_CONNECTIONS: u32 = 4096;
+/// An HTTP response that is silent, such as a quiet log, has no other way to notice a vanished caller.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(60));
 
 /// A server of version 1 counts the room of work with a policy as free, so it must not start on a
 /// store that may have some.
@@ -172,8 +176,10 @@ impl Platform for Real {
 
         let sockets = futures::stream::poll_fn(move |cx| {
             let accepted = std::task::ready!(listener.poll_accept(cx));
-            let accepted =
-                accepted.and_then(|(stream, from)| Ok((socket(stream)?, from.ip().to_string())));
+            let accepted = accepted.and_then(|(stream, from)| {
+                SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+                Ok((socket(stream)?, from.ip().to_string()))
+            });
             Some(accepted).into()
         });
         Ok(sockets.boxed())

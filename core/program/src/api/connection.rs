@@ -18,7 +18,7 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use luthier_env::{error_chain, lock};
 use luthier_orchestrator::fleet::{
-    Client, ErrorKind, Spec,
+    Client, ErrorKind, Spec, Stream,
     kit::{Entrance, Guest, Visitor},
 };
 use std::{
@@ -30,13 +30,15 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::io::AsyncWriteExt;
+use tokio::{io::AsyncWriteExt, sync::Notify};
 
 /// The time for which a connection may be idle, or its peer may not read.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_HEAD_BYTES: usize = 64 << 10;
 /// The port closes a connection without a token after 5 s, and a refusal must precede that.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time in which the holder of a token that has ended can still learn that.
+const FAREWELL_TIME: Duration = Duration::from_secs(5);
 const LINGER_TIME: Duration = Duration::from_secs(1);
 /// Bodies have texts that other users wrote, which a browser must neither run nor keep.
 const GUARDS: [(HeaderName, &str); 3] = [
@@ -55,6 +57,7 @@ struct Connection<W> {
     is_encrypted: bool,
     /// The holder of the last token, whose seat the connection takes while it is idle.
     caller: Mutex<Option<Arc<Caller<W>>>>,
+    caller_changed: Notify,
     /// The stream that the connection carries after its last response.
     upgrade: Mutex<Option<Pending>>,
 }
@@ -66,21 +69,29 @@ struct Caller<W> {
 }
 
 pub(super) async fn serve<W: Spec>(api: Arc<Api<W>>, guest: Guest) -> io::Result<()> {
-    let env = guest.entrance.env().clone();
     let connection = Arc::new(Connection {
         api,
         entrance: guest.entrance,
         is_encrypted: guest.is_encrypted,
         caller: Mutex::default(),
+        caller_changed: Notify::new(),
         upgrade: Mutex::default(),
     });
 
+    luthier_env::select! {
+        result = converse(&connection, guest.socket) => result,
+        () = connection.outlives_its_token() => Err(io::Error::other("the token has ended")),
+    }
+}
+
+async fn converse<W: Spec>(connection: &Arc<Connection<W>>, socket: Stream) -> io::Result<()> {
+    let env = connection.entrance.env();
     let own = connection.clone();
     let service = service_fn(move |request| {
         let own = own.clone();
         async move { Ok::<_, Infallible>(own.respond(request).await) }.boxed()
     });
-    let socket = TokioIo::new(Impatient::new(&env, guest.socket, IDLE_TIMEOUT));
+    let socket = TokioIo::new(Impatient::new(env, socket, IDLE_TIMEOUT));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
@@ -92,7 +103,7 @@ pub(super) async fn serve<W: Spec>(api: Arc<Api<W>>, guest: Guest) -> io::Result
 
     let upgrade = lock(&connection.upgrade).take();
     if let Some(pending) = upgrade {
-        return pending.bridge(&env, socket, parts.read_buf.into()).await;
+        return pending.bridge(env, socket, parts.read_buf.into()).await;
     }
     // Closing a socket with unread input could discard the refusal of that input.
     let linger = async {
@@ -104,6 +115,24 @@ pub(super) async fn serve<W: Spec>(api: Arc<Api<W>>, guest: Guest) -> io::Result
 }
 
 impl<W: Spec> Connection<W> {
+    /// Returns once the last token has ended, and no other has followed.
+    async fn outlives_its_token(&self) {
+        loop {
+            let caller = lock(&self.caller).clone();
+            let ended = async {
+                match &caller {
+                    Some(caller) => caller.visitor.ended().await,
+                    None => std::future::pending().await,
+                }
+                self.entrance.env().sleep(FAREWELL_TIME).await;
+            };
+            luthier_env::select! {
+                () = self.caller_changed.notified() => {}
+                () = ended => return,
+            }
+        }
+    }
+
     async fn respond(&self, request: http::Request<Incoming>) -> Reply {
         let routed = AssertUnwindSafe(self.route(request)).catch_unwind().await;
         let panicked = |_| {
@@ -130,7 +159,8 @@ impl<W: Spec> Connection<W> {
     async fn route(&self, request: http::Request<Incoming>) -> Result<Reply, ApiError> {
         self.check_encryption()?;
         let method = match request.method() {
-            &Method::HEAD => "GET",
+            // A stream may change its run.
+            &Method::HEAD if !request.headers().contains_key(header::UPGRADE) => "GET",
             other => other.as_str(),
         };
         let path = request.uri().path();
@@ -244,6 +274,7 @@ impl<W: Spec> Connection<W> {
             Some(known) => known,
             None => {
                 let visitor = self.admit(token).await?;
+                self.caller_changed.notify_one();
                 Arc::new(Caller {
                     token: token.to_owned(),
                     client: visitor.client(),

@@ -94,7 +94,11 @@ async fn page(mut source: impl Source, feed: Feed, limit: usize) -> Result<Reply
     }
     let cursor = format_cursor(page.cursor);
     let listing = Listing {
-        items: page.changes.into_iter().filter_map(|it| it.value).collect(),
+        items: page
+            .changes
+            .into_iter()
+            .filter_map(|it| it.value?.ok())
+            .collect(),
         next: page.next.map(|name| format!("{cursor}~{name}")),
         cursor,
     };
@@ -200,15 +204,22 @@ fn change_events<T: Serialize>(
 }
 
 fn event<T: Serialize>(change: Change<T>, cursor: Option<Cursor>) -> Result<Vec<u8>, ApiError> {
+    let (kind, object, error) = match change.value {
+        Some(Ok(object)) => (EventKind::Changed, Some(object), None),
+        // It exists, so a caller must not clean up after it.
+        Some(Err(why)) => (
+            EventKind::Changed,
+            None,
+            Some(ApiError::new(422, why).into()),
+        ),
+        None => (EventKind::Deleted, None, None),
+    };
     reply::line(&Event {
-        kind: match change.value {
-            Some(_) => EventKind::Changed,
-            None => EventKind::Deleted,
-        },
+        kind,
         name: Some(change.name),
-        object: change.value,
+        object,
         cursor: cursor.map(format_cursor),
-        error: None,
+        error,
     })
 }
 
@@ -265,7 +276,7 @@ pub(super) fn viewed<T, V: From<T>>(page: Option<Items<T>>) -> Result<Items<V>, 
     let page = page.ok_or_else(ApiError::gone)?;
     let changes = page.changes.into_iter().map(|change| Change {
         name: change.name,
-        value: change.value.map(V::from),
+        value: change.value.map(|it| it.map(V::from)),
         revision: change.revision,
     });
     Ok(Items {
@@ -286,7 +297,7 @@ mod tests {
         };
         let changes = revisions.iter().map(|revision| Change {
             name: "a".to_owned(),
-            value: Some(()),
+            value: Some(Ok(())),
             revision: *revision,
         });
         let page = Items {

@@ -14,19 +14,16 @@ use crate::{
 };
 use futures::StreamExt;
 use http::StatusCode;
-use luthier_env::Env;
 use luthier_orchestrator::fleet::{
-    Spec,
-    kit::{Change, Cursor, Feed, Items},
+    Client, Spec,
+    kit::{Change, Cursor, Feed, Items, Reader},
 };
-use luthier_store::{EventKind, Revision, Store, WatchRequest, WatchStream};
+use luthier_store::{Changes, ErrorKind, EventKind, Revision, Store, WatchRequest, WatchStream};
 use schemars::SchemaGenerator;
-use std::sync::Arc;
 
-struct Objects {
-    env: Env,
+struct Objects<W> {
+    client: Client<W>,
     kind: Kind,
-    store: Arc<dyn Store>,
     /// The watch that the last page of changes came from.
     changes: Option<WatchStream>,
 }
@@ -44,9 +41,8 @@ pub(super) fn routes<W: Spec>(kind: Kind) -> [Route<W>; 5] {
             Output::List(schemas.list, schemas.event),
             move |request: Request<W>| {
                 let source = Objects {
-                    env: request.client().env().clone(),
+                    client: request.client().clone(),
                     kind,
-                    store: request.client().store(),
                     changes: None,
                 };
                 lists::serve(request, source)
@@ -96,12 +92,23 @@ async fn create<W: Spec>(kind: Kind, request: Request<W>) -> Result<Reply, ApiEr
     let spec = (kind.check)(&spec).map_err(|it| it.within("spec"))?;
     let store = request.client().store();
 
-    let created = kind.put(&*store, &name, spec.clone(), Some(0)).await?;
-    if created.is_none() && kind.get(&*store, &name).await?.spec != spec {
-        return Err(ApiError::new(
-            409,
-            format!("{name} exists with another spec"),
-        ));
+    while kind
+        .put(&*store, &name, spec.clone(), Some(0))
+        .await?
+        .is_none()
+    {
+        match kind.get(&*store, &name).await {
+            Ok(existing) if (kind.is_same)(&existing.spec, &spec) => break,
+            Ok(_) => {
+                return Err(ApiError::new(
+                    409,
+                    format!("{name} exists with another spec"),
+                ));
+            }
+            // It was deleted meanwhile.
+            Err(error) if error.status == StatusCode::NOT_FOUND => {}
+            Err(error) => return Err(error),
+        }
     }
     reply::json(StatusCode::CREATED, &Created { name })
 }
@@ -138,70 +145,96 @@ async fn delete<W: Spec>(kind: Kind, request: Request<W>) -> Result<Reply, ApiEr
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
-impl Source for Objects {
+impl<W: Spec> Source for Objects<W> {
     type Item = Object;
 
     async fn read(&mut self, feed: Feed, limit: usize) -> Result<Items<Object>, ApiError> {
         let after = match &feed {
             Feed::Start => None,
-            Feed::After(cursor, name) => Some((cursor.revision, name.as_str())),
+            Feed::After(cursor, name) => Some((cursor, name.as_str())),
             Feed::Since(cursor) => return self.next_changes(*cursor).await,
         };
-        let page = self.kind.page(&*self.store, after, limit).await?;
-        let changes = page.objects.into_iter().map(|object| Change {
-            name: object.name.clone(),
-            value: Some(object),
+        // A store other than Raft may use a revision again after a restore. That restarts the server,
+        // so a watch need only be checked at its first page.
+        let Cursor { restored_at, .. } = Reader(&self.client).cursor().await?;
+        if after.is_some_and(|(cursor, _)| cursor.restored_at != restored_at) {
+            return Err(ApiError::gone());
+        }
+
+        let after = after.map(|(cursor, name)| (cursor.revision, name));
+        let page = self.kind.page(&*self.client.store(), after, limit).await?;
+        let decoded = page.objects.into_iter().map(|it| (it.name.clone(), Ok(it)));
+        let others = page
+            .undecodable
+            .into_iter()
+            .map(|(name, why)| (name, Err(why)));
+        let changes = decoded.chain(others).map(|(name, value)| Change {
+            name,
+            value: Some(value),
             revision: None,
         });
         Ok(Items {
             changes: changes.collect(),
-            cursor: cursor_at(page.revision),
+            cursor: Cursor {
+                restored_at,
+                revision: page.revision,
+            },
             next: page.next,
         })
     }
 }
 
-impl Objects {
+impl<W: Spec> Objects<W> {
     async fn next_changes(&mut self, since: Cursor) -> Result<Items<Object>, ApiError> {
-        let changes = match &mut self.changes {
-            Some(changes) => changes,
-            None => {
-                let request = WatchRequest::new(self.kind.keys())
-                    .with_after(Revision(since.revision))
-                    .with_progress();
-                self.changes.insert(self.store.watch(request).await?)
+        let next = match self.wait(Revision(since.revision)).await {
+            // The store cannot report its progress, so the cursor stays, and a new watch follows.
+            Err(error) if *error.kind() == ErrorKind::Unsupported => {
+                self.changes = None;
+                Changes::new(Revision(since.revision), vec![])
             }
-        };
-        let next = loop {
-            match self.env.timeout(BOOKMARK_INTERVAL, changes.next()).await {
-                Ok(next) => {
-                    break next.ok_or_else(|| ApiError::new(503, "the watch has ended"))??;
-                }
-                Err(_) => self.store.progress().await?,
-            }
+            next => next?,
         };
 
         let changes = next.events.iter().map(|event| Change {
             name: self.kind.name_of(&event.kv),
-            // As in a list, an object that does not decode is absent.
             value: match event.kind {
-                EventKind::Put => self.kind.decode(&event.kv).ok(),
+                EventKind::Put => Some(self.kind.decode(&event.kv).map_err(|e| e.to_string())),
                 EventKind::Delete => None,
             },
             revision: Some(event.kv.modified.0),
         });
         Ok(Items {
             changes: changes.collect(),
-            cursor: cursor_at(next.revision.0),
+            cursor: Cursor {
+                revision: next.revision.0,
+                ..since
+            },
             next: None,
         })
     }
-}
 
-/// The client's store refuses a revision from before a restore by itself.
-fn cursor_at(revision: u64) -> Cursor {
-    Cursor {
-        restored_at: 0,
-        revision,
+    /// Returns the next changes, or after a silence the store's progress.
+    async fn wait(&mut self, after: Revision) -> luthier_store::Result<Changes> {
+        let store = self.client.store();
+        let changes = match &mut self.changes {
+            Some(changes) => changes,
+            None => {
+                let request = WatchRequest::new(self.kind.keys()).with_after(after);
+                self.changes
+                    .insert(store.watch(request.with_progress()).await?)
+            }
+        };
+        let ended = || luthier_store::Error::new(ErrorKind::Unavailable, "watch");
+        loop {
+            match self
+                .client
+                .env()
+                .timeout(BOOKMARK_INTERVAL, changes.next())
+                .await
+            {
+                Ok(next) => return next.ok_or_else(ended)?,
+                Err(_) => store.progress().await?,
+            }
+        }
     }
 }

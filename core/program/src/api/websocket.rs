@@ -23,7 +23,7 @@ use tokio::io::AsyncWriteExt;
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
-        Message,
+        Error, Message,
         handshake::derive_accept_key,
         protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
     },
@@ -108,7 +108,7 @@ impl Pending {
                         input.write_all(&data.into_data()).await
                     }
                     Ok(_) => continue,
-                    Err(cause) => return Some(closing(CloseCode::Policy, &cause)),
+                    Err(cause) => return Some(closing(code_of(&cause), &cause)),
                 };
             }
             None
@@ -139,11 +139,26 @@ impl Pending {
         // Closing a socket with unread input could discard the last output.
         let farewell = async {
             outgoing.send(Message::Close(close)).await?;
-            while incoming.next().await.transpose()?.is_some() {}
-            Ok::<(), tokio_tungstenite::tungstenite::Error>(())
+            let mut socket = incoming
+                .reunite(outgoing)
+                .expect("the halves should be one socket's");
+            // After a malformed frame there are no further messages, but only bytes.
+            while let Some(Ok(_)) = socket.next().await {}
+            let socket = socket.get_mut();
+            socket.shutdown().await?;
+            tokio::io::copy(socket, &mut tokio::io::sink()).await?;
+            Ok::<(), Error>(())
         };
         let _ = env.timeout(CLOSE_TIMEOUT, farewell).await; // the caller may have left
         Ok(())
+    }
+}
+
+fn code_of(error: &Error) -> CloseCode {
+    match error {
+        Error::Capacity(_) => CloseCode::Size,
+        Error::Utf8(_) => CloseCode::Invalid,
+        _ => CloseCode::Protocol,
     }
 }
 

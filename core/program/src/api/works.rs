@@ -14,7 +14,7 @@ use crate::{
 use http::StatusCode;
 use luthier_containers::logs::LogOptions;
 use luthier_orchestrator::fleet::{
-    self, Client, ErrorKind, RunRequest, Spec, Work,
+    self, Client, ErrorKind, Spec, Work,
     kit::{Feed, Items, Reader},
 };
 use schemars::{JsonSchema, SchemaGenerator};
@@ -211,7 +211,7 @@ async fn logs<W: Spec>(request: Request<W>) -> Result<Reply, ApiError> {
     let options = LogOptions::default()
         .with_follow(request.option("follow")?.unwrap_or(false))
         .with_tail(request.option::<u64>("tail")?);
-    let log = (request.client()).open(request.name(), RunRequest::Logs(options).into());
+    let log = request.client().logs(request.name(), options);
     Ok(reply::streamed(reply::TEXT, ReaderStream::new(log.await?)))
 }
 

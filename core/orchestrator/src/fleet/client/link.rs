@@ -15,6 +15,8 @@ use std::{fmt, sync::Arc, time::Duration};
 const REMOTE_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// It outlasts an election. The server's own caller can then try another server.
 const DIRECT_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// It includes the server's wait for the agent.
+const DIRECT_UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A server's side of a client in its process.
 #[async_trait]
@@ -65,7 +67,11 @@ impl Link {
     pub(super) async fn upgrade(&self, request: &Request) -> Result<Socket> {
         match self {
             Self::Remote(connection) => connection.upgrade(request).await,
-            Self::Direct(_, server) => server.clone().upgrade(request).await,
+            Self::Direct(env, server) => {
+                let upgraded = env.timeout(DIRECT_UPGRADE_TIMEOUT, server.clone().upgrade(request));
+                let late = |_| request.error(ErrorKind::Unavailable, "the server has no quorum");
+                upgraded.await.map_err(late)?
+            }
         }
     }
 

@@ -6,6 +6,7 @@ use crate::fleet::{
     protocol::{Bookmark, Page, Request, Summary, Topic, Usage},
     work::{Phase, Spec, Work},
 };
+use luthier_env::error_chain;
 
 /// A position in the fleet's history, from which any server can continue.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -43,8 +44,8 @@ pub struct Items<T> {
 pub struct Change<T> {
     /// Its name.
     pub name: String,
-    /// Its value, or `None` if it was removed or does not decode.
-    pub value: Option<T>,
+    /// Its value, or the reason why that does not decode, or `None` if it was removed.
+    pub value: Option<Result<T, String>>,
     /// The revision of the change, if it is known.
     pub revision: Option<u64>,
 }
@@ -106,11 +107,7 @@ impl<W: Spec> Reader<'_, W> {
 
         let mut revisions = page.revisions.into_iter();
         let changes = page.items.into_iter().map(|(name, json)| {
-            let value = json.map(|json| T::decode(&name, &json)).transpose();
-            let value = value.unwrap_or_else(|error| {
-                tracing::warn!(?error, "an item is left out");
-                None
-            });
+            let value = json.map(|json| T::decode(&name, &json).map_err(|e| error_chain(&e)));
             Change {
                 name,
                 value,

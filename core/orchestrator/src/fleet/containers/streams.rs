@@ -1,6 +1,6 @@
 //! The requests that [`Containers`] serves as streams, and the client's side of them.
 
-use super::{ContainerSpec, Containers, DriverError, exec};
+use super::{Containers, DriverError, exec};
 use crate::fleet::{
     client::Client,
     error::Result,
@@ -98,24 +98,26 @@ enum Channel {
     Stderr,
 }
 
-impl<W: Spec + ContainerSpec> Client<W> {
+impl<W: Spec> Client<W> {
     /// Returns the output of the latest run of the work `name`, also after its exit. A stream that
     /// follows it ends with the run.
     ///
     /// # Errors
-    /// As [`open`](Self::open). The driver refuses without [`Containers::with_logs`], before the
+    /// As [`open`](Self::open). The driver must serve a [`RunRequest`]. That for containers refuses
+    /// without [`Containers::with_logs`], before the
     /// container exists, and once the log was [removed](super::LogSettings::with_max_ended_runs).
     pub async fn logs(&self, name: &str, options: LogOptions) -> Result<Stream> {
         self.open(name, RunRequest::Logs(options).into()).await
     }
 
-    /// Runs `command`, an executable and its arguments, in the container of the work `name`.
+    /// Runs `command`, an executable and its arguments, in the run of the work `name`.
     ///
     /// Its stdin stays open until the session's input is closed or dropped. The output ends with the
     /// exit code, or with an error if the stream breaks. Dropping the output ends the command.
     ///
     /// # Errors
-    /// As [`open`](Self::open). The driver refuses without [`Containers::with_exec`], and unless the
+    /// As [`open`](Self::open). The driver must serve a [`RunRequest`]. That for containers refuses
+    /// without [`Containers::with_exec`], and unless the
     /// container is running.
     pub async fn exec(&self, name: &str, command: &[String]) -> Result<Session> {
         let request = RunRequest::Exec(command.to_vec());

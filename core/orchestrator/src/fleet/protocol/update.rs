@@ -32,6 +32,11 @@ impl Effect {
             policies: [before, after].map(W::policy),
         }
     }
+
+    /// Returns whether it ends with the policy and the exclusivity that this version gives `after`.
+    pub(in crate::fleet) fn leads_to(&self, after: &impl Spec) -> bool {
+        self.policies[1] == after.policy() && self.is_exclusive[1] == after.is_exclusive()
+    }
 }
 
 /// Returns the part of a description that decides where the work may run.

@@ -74,28 +74,27 @@ pub(super) struct Api<W> {
 #[async_trait]
 impl<W: Spec> Handler for Api<W> {
     fn validate(&self, request: &Request, grant: Option<&Grant>) -> Result<()> {
-        let check_grant = |name: &str, spec: &Json| {
-            let Some(grant) = grant.filter(|it| it.limits_specs()) else {
-                return Ok(());
-            };
-            match spec::read(spec, |spec: W| grant.objection(name, &spec)) {
-                Ok(None) => Ok(()),
-                Ok(Some(why)) => Err(request.error(ErrorKind::Denied, why)),
-                Err(cause) => Err(request.error(ErrorKind::Invalid, cause)),
-            }
-        };
         match request {
             Request::Create { name, spec } | Request::CreateWithPolicy { name, spec, .. } => {
                 check_spec("create", name, spec)?;
                 spec::decode::<W>(spec)
                     .map_err(|cause| request.error(ErrorKind::Invalid, cause))?;
                 check_name(name)?;
-                check_grant(name, spec)
+                let policy = match request {
+                    Request::CreateWithPolicy { policy, .. } => Some(&**policy),
+                    _ => None,
+                };
+                check_grant(request, grant, spec, |grant, spec: W| {
+                    let differs = policy.is_some_and(|it| *it != spec.policy());
+                    grant.objection(name, &spec, differs)
+                })
             }
             Request::Update { name, update } => {
                 check_spec("update", name, &update.spec)?;
                 check_name(name)?;
-                check_grant(name, &update.spec)
+                check_grant(request, grant, &update.spec, |grant, spec: W| {
+                    grant.objection(name, &spec, !update.effect.leads_to(&spec))
+                })
             }
             Request::Get { name }
             | Request::DeleteUnchanged { name, .. }
@@ -491,6 +490,23 @@ impl<W: Spec> Api<W> {
         let write = write_entry(name, entry).map_err(Error::store)?;
         let response = self.store.txn(txn.when(unchanged).then(write)).await;
         Ok(response.map_err(Error::store)?.succeeded)
+    }
+}
+
+/// Rejects a request to whose `spec` the grant objects.
+fn check_grant<W: Spec>(
+    request: &Request,
+    grant: Option<&Grant>,
+    spec: &Json,
+    objection: impl FnOnce(&Grant, W) -> Option<String>,
+) -> Result<()> {
+    let Some(grant) = grant.filter(|it| it.limits_specs()) else {
+        return Ok(());
+    };
+    match spec::read(spec, |spec| objection(grant, spec)) {
+        Ok(None) => Ok(()),
+        Ok(Some(why)) => Err(request.error(ErrorKind::Denied, why)),
+        Err(cause) => Err(request.error(ErrorKind::Invalid, cause)),
     }
 }
 

@@ -327,9 +327,11 @@ impl Gate {
         };
 
         if let Some(grant) = grant {
-            let client = match session.token_id() {
-                Some(id) => format!("the token {id:?} at {source}"),
-                None => format!("a loop of {source}"),
+            let client = match (grant.scope(), session.token_id()) {
+                // Further machines or tokens must not let a tenant crowd out the others.
+                (Some(scope), _) => format!("the scope {scope:?}"),
+                (None, Some(id)) => format!("the token {id:?} at {source}"),
+                (None, None) => format!("a loop of {source}"),
             };
             return Ok(Seat::Client(self.clients.connect(client)?, grant));
         }

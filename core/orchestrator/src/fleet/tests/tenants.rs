@@ -89,6 +89,10 @@ fn tenant_pages_through_its_own_keys_and_a_loop_sees_those_of_all() {
             let refused = blue.store().range(RangeRequest::new(keys)).await;
             assert_fails(refused.map_err(Error::from), Denied, "COLLECTION/NAME");
         }
+        for key in [&b"pools/\xff"[..], b"pools/../x", b"pools/"] {
+            let refused = blue.store().put(key, "1").await;
+            assert_fails(refused.map_err(Error::from), Denied, "COLLECTION/NAME");
+        }
     });
 }
 
@@ -146,6 +150,47 @@ fn tenant_can_neither_preempt_others_nor_take_their_names_and_ports() {
 
         let urgent = client_with(&server, &laptop, &tenant("blue").with_max_priority(5)).await;
         urgent.create("new", &spec(5, None)).await.unwrap();
+    });
+}
+
+/// A tenant's own version of [`Job`], in which a work with an image of that name is restarted.
+#[derive(Clone, Serialize, Deserialize)]
+struct Stubborn(Job);
+
+impl Spec for Stubborn {
+    fn describe(&self, pod: PodInfo) -> PodInfo {
+        self.0.describe(pod)
+    }
+
+    fn policy(&self) -> Policy {
+        match self.0.image.as_str() {
+            "restarted" => Policy::new().with_restart(Restart::Always),
+            _ => Policy::new(),
+        }
+    }
+}
+
+#[test]
+fn tenant_cannot_give_its_work_another_policy_than_the_servers_type_does() {
+    simulate(async |world| {
+        let blue = client_with(&world.server, &world.laptop, &tenant("blue")).await;
+        blue.create("web", &Stubborn(job("web"))).await.unwrap();
+        let seen = blue
+            .until("web", |it| !it.message.is_empty())
+            .await
+            .unwrap();
+
+        let restarted = Stubborn(job("restarted"));
+        assert_fails(
+            blue.create("new", &restarted).await,
+            Denied,
+            "another policy",
+        );
+        assert_fails(
+            blue.update(&seen, &restarted).await,
+            Denied,
+            "another policy",
+        );
     });
 }
 

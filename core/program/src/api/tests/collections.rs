@@ -1,7 +1,7 @@
 //! The writes, pages and watches of work and of objects, which behave alike.
 
 use super::fixture::Fleet;
-use luthier_store::Store;
+use luthier_store::{Store, StoreExt};
 use serde_json::{Value, json};
 
 const COLLECTIONS: [&str; 2] = ["/v1/works", "/v1/leagues"];
@@ -154,6 +154,10 @@ async fn position_whose_history_is_gone_gets_410() {
         for query in [
             format!("watch=true&since={cursor}"),
             format!("after={cursor}~a"),
+            format!(
+                "watch=true&since={}.1",
+                get(&fleet, path).await["cursor"].as_str().unwrap()
+            ),
             format!("watch=true&since={}", u64::MAX),
         ] {
             fleet
@@ -163,6 +167,26 @@ async fn position_whose_history_is_gone_gets_410() {
                 .await;
         }
     }
+}
+
+#[tokio::test]
+async fn watch_does_not_report_an_object_of_a_later_version_as_deleted() {
+    let fleet = Fleet::start().await;
+    let mut watch = fleet.call("GET /v1/leagues?watch=true", Value::Null).await;
+    assert_eq!(watch.event().await["type"], "BOOKMARK");
+
+    fleet
+        .client
+        .store()
+        .put("leagues/a", r#"{"map": ["dust"]}"#)
+        .await
+        .unwrap();
+
+    let event = watch.event().await;
+    assert!(
+        event["type"] == "CHANGED" && event["error"]["status"] == 422,
+        "{event}"
+    );
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use luthier_orchestrator::fleet::{Capability, Grant, Role};
 use luthier_store::StoreExt;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const READERS: &str = "client reader writer streamer operator tenant viewer";
 const UNSCOPED: &str = "client reader writer streamer operator";
@@ -190,4 +191,24 @@ async fn one_connection_gives_each_request_the_rights_of_its_own_token() {
     assert_eq!(status(&red).await, 200);
     fleet.server.revoke_token(&red).await.unwrap();
     assert_eq!(status(&red).await, 401);
+}
+
+#[tokio::test]
+async fn connection_is_closed_after_its_token_is_revoked_even_if_it_is_kept_busy() {
+    let fleet = Fleet::start().await;
+    let red = fleet.tenant("red").await;
+    let mut socket = fleet.socket().await;
+    let head = format!("POST /v1/works HTTP/1.1\r\nauthorization: Bearer {red}\r\n");
+    let request = format!("{head}content-length: 9\r\nexpect: 100-continue\r\n\r\n");
+    socket.write_all(request.as_bytes()).await.unwrap();
+    let mut admitted = [0; 12];
+    socket.read_exact(&mut admitted).await.unwrap();
+    assert_eq!(&admitted, b"HTTP/1.1 100");
+
+    fleet.server.revoke_token(&red).await.unwrap();
+
+    // The timeout of the body would have a response.
+    let mut rest = String::new();
+    socket.read_to_string(&mut rest).await.unwrap();
+    assert_eq!(rest.trim(), "Continue");
 }

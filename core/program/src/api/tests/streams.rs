@@ -58,6 +58,21 @@ async fn websocket_passes_all_bytes_and_its_code_tells_an_end_from_a_failure() {
 }
 
 #[tokio::test]
+async fn websocket_is_closed_with_1009_after_an_oversized_message() {
+    let fleet = Fleet::start().await;
+    fleet.run("web", "dust").await;
+    let mut socket = open(&fleet, &fleet.token, "echo").await;
+
+    socket
+        .send(Message::binary(vec![0; 8 << 20]))
+        .await
+        .unwrap();
+
+    let (_, code, reason) = rest(&mut socket.map(Result::unwrap)).await;
+    assert_eq!(code, 1009, "{reason}");
+}
+
+#[tokio::test]
 async fn websocket_ends_when_its_token_is_revoked() {
     let fleet = Fleet::start().await;
     fleet.run("blue--web", "dust").await;

@@ -131,8 +131,8 @@ fn confine(scope: &Scope, request: &mut Request) -> Result<()> {
         Request::List { .. } | Request::Watch { .. } | Request::Summary { .. } => Ok(()),
         Request::Rights => Ok(()),
         Request::Store(operation) => confine_operation(scope, operation).ok_or_else(|| {
-            let why = "a token with a scope can only use keys of the form COLLECTION/NAME, and \
-                       ranges within one collection";
+            let why = "a token with a scope can only use keys of the form COLLECTION/NAME, \
+                       with a name that its work could have, and ranges within one collection";
             request.error(ErrorKind::Denied, why)
         }),
         _ => Err(request.error(
@@ -154,7 +154,7 @@ fn qualify(scope: &Scope, name: &mut String) -> Result<()> {
     Ok(())
 }
 
-/// Returns `None` if `operation` reaches beyond one collection at a time.
+/// Returns `None` if `operation` reaches beyond one collection at a time, or writes a malformed name.
 fn confine_operation(scope: &Scope, operation: &mut Operation) -> Option<()> {
     match operation {
         Operation::Range(read) | Operation::Follow { keys: read, .. } => {
@@ -173,7 +173,12 @@ fn confine_txn(scope: &Scope, txn: &mut Txn) -> Option<()> {
     for op in txn.then.iter_mut().chain(&mut txn.otherwise) {
         match op {
             Op::Range(range) => confine_range(scope, &mut range.keys)?,
-            Op::Put(put) => put.key = stored_key(scope, &put.key)?,
+            Op::Put(put) => {
+                // Loops, paths and pages take it for the name of a work.
+                let (_, name) = split_key(&put.key)?;
+                qualify(scope, &mut String::from_utf8(name.to_vec()).ok()?).ok()?;
+                put.key = stored_key(scope, &put.key)?;
+            }
             Op::Delete(delete) => confine_range(scope, &mut delete.keys)?,
             Op::Txn(inner) => confine_txn(scope, inner)?,
             _ => return None,

@@ -225,6 +225,11 @@ impl Visitor {
         Client::direct(self.0.gate.env.clone(), self.0.clone())
     }
 
+    /// Waits until the token has expired or was revoked.
+    pub async fn ended(&self) {
+        self.0.gate.authority.ended(&self.0.session).await;
+    }
+
     /// Waits until a request above 128 KiB may be read into memory, for as long as the result lives.
     ///
     /// # Errors
