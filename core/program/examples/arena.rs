@@ -17,6 +17,7 @@ use std::process::ExitCode;
 
 /// One game server.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Game {
     /// The program and its arguments. It gets the map as $MAP.
     command: Vec<String>,
@@ -31,11 +32,13 @@ struct Game {
 
 /// A group of players.
 #[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct League {
     maps: Vec<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Claim {
     player: String,
 }

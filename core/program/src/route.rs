@@ -26,6 +26,8 @@ pub(crate) struct Route<W> {
     pub(crate) description: String,
     /// The names of its query parameters. Any other is refused.
     pub(crate) query: &'static [&'static str],
+    /// Whether the parameter of its path is the name of an item.
+    pub(crate) takes_name: bool,
     /// Whether it honours `If-Match`. Any other route refuses that header.
     pub(crate) is_conditional: bool,
     pub(crate) input: Option<Describe>,
@@ -92,6 +94,7 @@ impl<W: Spec> Route<W> {
             id: id.into(),
             description: description.into(),
             query: &[],
+            takes_name: true,
             is_conditional: false,
             input: None,
             output,
@@ -124,7 +127,8 @@ impl<W: Spec> Route<W> {
         let words = pattern.split(|c: char| !c.is_ascii_alphanumeric());
         let words = Vec::from_iter(words.filter(|word| !["", "v1"].contains(word)));
         let output = Output::Json(StatusCode::OK, SchemaGenerator::subschema_for::<O>);
-        let route = Self::new(pattern, words.join("_").to_lowercase(), "", output, serve);
+        let mut route = Self::new(pattern, words.join("_").to_lowercase(), "", output, serve);
+        route.takes_name = false;
         if TypeId::of::<I>() == TypeId::of::<()>() {
             return route;
         }

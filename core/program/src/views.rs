@@ -4,11 +4,13 @@
 //! are their descriptions in the OpenAPI document.
 
 use crate::api_error::ErrorView;
+use luthier_env::error_chain;
 use luthier_orchestrator::fleet::{
-    AgentStatus, Availability, MachineHealth, MachineState, ServerStatus, State, Work, kit::Phase,
+    AgentStatus, Availability, MachineHealth, MachineState, ServerStatus, State, Work,
+    kit::{Phase, check_name},
 };
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -175,6 +177,7 @@ pub(crate) enum EventKind {
 pub(crate) struct NewItem<T> {
     /// 1 to 63 lowercase letters, digits and inner hyphens.
     #[schemars(pattern(NAME_PATTERN))]
+    #[serde(deserialize_with = "checked_name")]
     pub(crate) name: String,
     pub(crate) spec: T,
 }
@@ -188,6 +191,12 @@ pub(crate) struct Update<T> {
 }
 
 pub(crate) const NAME_PATTERN: &str = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$";
+
+fn checked_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    check_name(&name).map_err(|error| de::Error::custom(error_chain(&error)))?;
+    Ok(name)
+}
 
 /// A function that adds a type's schema to the document, and returns a reference to it.
 pub(crate) type Describe = fn(&mut SchemaGenerator) -> Schema;

@@ -5,7 +5,7 @@ use crate::{
     api_error::ErrorView,
     reply::JSON,
     route::{Output, Route, parameter_in},
-    views::Describe,
+    views::{Describe, NAME_PATTERN},
 };
 use schemars::{SchemaGenerator, generate::SchemaSettings, transform::ReplaceBoolSchemas};
 use serde_json::{Map, Value, json};
@@ -112,7 +112,8 @@ fn operation<W>(route: &Route<W>, schemas: &mut SchemaGenerator) -> Option<Value
 fn parameters<W>(route: &Route<W>) -> Vec<Value> {
     let (_, path) = route.parts();
     let in_path = path.split('/').filter_map(parameter_in).map(|name| {
-        let schema = json!({"type": "string", "minLength": 1});
+        let pattern = if route.takes_name { NAME_PATTERN } else { "." };
+        let schema = json!({"type": "string", "pattern": pattern});
         json!({"name": name, "in": "path", "required": true, "schema": schema})
     });
     let in_query = route.query.iter().filter_map(|name| {
