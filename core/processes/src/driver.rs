@@ -7,7 +7,7 @@ mod writes;
 
 use crate::{
     ProcessConfig, ProcessSpec,
-    run_dir::{Outcome, RunDir},
+    run_dir::{Outcome, RunDir, create_private},
     supervisor,
 };
 use async_trait::async_trait;
@@ -100,6 +100,14 @@ impl<W> Processes<W> {
     /// # Errors
     /// The directory cannot be created or read, or has a run in the format of a newer release.
     pub fn new(env: &Env, directory: impl AsRef<Path>) -> io::Result<Self> {
+        let directory = directory.as_ref();
+        Self::adopt(env, directory).map_err(|error| {
+            let why = format!("cannot use {}: {error}", directory.display());
+            io::Error::new(error.kind(), why)
+        })
+    }
+
+    fn adopt(env: &Env, directory: &Path) -> io::Result<Self> {
         let directory = std::path::absolute(directory)?;
         let driver = Self {
             env: env.clone(),
@@ -113,12 +121,14 @@ impl<W> Processes<W> {
             spec: PhantomData,
         };
 
-        fs::create_dir_all(&driver.runs_dir)?;
+        create_private(&driver.runs_dir)?;
         for id in luthier_fstree::names(&driver.runs_dir)? {
             let id = id.to_string_lossy();
             let directory = driver.run_dir(&id);
-            directory.refuse_newer_format()?;
-            driver.track(&id, connect(&directory)?);
+            if directory.has_started()? {
+                directory.refuse_newer_format()?;
+                driver.track(&id, connect(&directory)?);
+            }
         }
         Ok(driver)
     }
@@ -270,7 +280,9 @@ impl<W: ProcessSpec> Driver<W> for Processes<W> {
         let directory = self.run_dir(id);
         let runs_dir = self.runs_dir.clone();
         let logs = self.logs.clone();
+        let id_of_log = id.to_owned();
         let remove = move || {
+            logs.mark_ended(&id_of_log);
             logs.prune(|id| runs_dir.join(id).exists())?;
             luthier_fstree::remove(directory.0)
         };
@@ -293,7 +305,8 @@ impl<W: ProcessSpec> Driver<W> for Processes<W> {
 
     /// Keeps the run if `spec` has the configuration with which it has started.
     async fn update(&self, id: &str, spec: &W) -> Result<bool, DriverError> {
-        if self.run(id).is_none_or(|run| run.ended.is_cancelled()) {
+        // After `false` the work would run again, so a run that has just exited counts too.
+        if self.run(id).is_none() {
             return Ok(false);
         }
         match self.run_dir(id).read_config() {

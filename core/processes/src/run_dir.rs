@@ -3,7 +3,12 @@
 use crate::ProcessConfig;
 use luthier_env::{refuse_newer_format, replace_file, replace_file_unsynced};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, fs, io, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
 use tokio::process::Command;
 
 /// The variable with the path of [`RunDir::result`].
@@ -24,7 +29,21 @@ pub(crate) struct Outcome {
     pub(crate) blames_machine: bool,
 }
 
+/// Creates a directory whose files other users cannot read, unless it exists.
+pub(crate) fn create_private(directory: &Path) -> io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+}
+
 impl RunDir {
+    /// Returns whether a supervisor may have been started. A wrapping driver makes the directory
+    /// before that.
+    pub(crate) fn has_started(&self) -> io::Result<bool> {
+        Ok(self.0.is_dir() && (self.control().try_exists()? || self.outcome().try_exists()?))
+    }
+
     /// Returns the path of a FIFO that has a reader for as long as the supervisor lives. A byte in
     /// it stops the run. Unlike a process ID, it never comes to mean another process.
     pub(crate) fn control(&self) -> PathBuf {

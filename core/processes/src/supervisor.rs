@@ -8,7 +8,10 @@ use crate::{
     run_dir::{Outcome, RunDir},
 };
 use luthier_env::Env;
-use nix::sys::{signal::Signal, stat};
+use nix::{
+    sys::{signal::Signal, stat},
+    unistd::{self, Pid},
+};
 use std::{
     io::{self, Read},
     os::{fd::AsFd, unix::process::ExitStatusExt},
@@ -50,6 +53,7 @@ pub fn run_if_asked() {
         return;
     };
 
+    leave_terminal();
     let run_to_end = || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().build()?;
@@ -87,6 +91,15 @@ pub(crate) fn command(program: &Path, directory: &RunDir) -> Command {
     let mut command = Command::new(program);
     command.arg(FIRST_ARGUMENT).arg(&directory.0);
     command
+}
+
+/// Starts a session, so that a run can neither write to the agent's terminal nor wait for it.
+fn leave_terminal() {
+    // The leader of a process group cannot, so this passes through the agent's. Both calls fail
+    // only if the agent has just exited, and the run then keeps the terminal.
+    if let Ok(agents) = unistd::getpgid(Some(unistd::getppid())) {
+        let _ = unistd::setpgid(Pid::this(), agents).and_then(|()| unistd::setsid());
+    }
 }
 
 fn asked_directory() -> Option<RunDir> {

@@ -14,7 +14,7 @@ pub struct LogRequest {
 
 /// Returns the driver of the agent with this data directory, which adopts the jobs that it finds.
 pub fn driver(env: &Env, data_dir: &Path) -> io::Result<Processes<Job>> {
-    // Jobs get the agent's whole environment, except for a token.
+    // Jobs get the agent's whole environment, which has only the path of its token.
     let driver = Processes::new(env, data_dir.join("jobs"))?;
-    Ok(driver.with_inherited_env(|name| name != "POOL_TOKEN"))
+    Ok(driver.with_inherited_env(|_| true))
 }

@@ -1,12 +1,14 @@
 //! The logs of runs. They are apart from a run's directory, because they outlast it.
 
 use super::writes::Writes;
+use crate::run_dir::create_private;
 use luthier_containers::logs::LogOptions;
 use luthier_env::{Cancel, Env};
 use luthier_orchestrator::fleet::Stream;
+use nix::sys::{stat::futimens, time::TimeSpec};
 use std::{
     ffi::OsStr,
-    fs::{self, File},
+    fs::File,
     io::{self, Seek, SeekFrom},
     os::unix::fs::FileExt,
     path::PathBuf,
@@ -22,7 +24,7 @@ pub(super) struct Logs(PathBuf);
 
 impl Logs {
     pub(super) fn new(directory: PathBuf) -> io::Result<Self> {
-        fs::create_dir_all(&directory)?;
+        create_private(&directory)?;
         Ok(Self(directory))
     }
 
@@ -61,6 +63,14 @@ impl Logs {
         };
         env.spawn(format!("log of {id}"), send).detach();
         Ok(Stream::new(tokio::io::join(stream, tokio::io::sink())))
+    }
+
+    /// Makes the log of a run that has long been silent the last to be pruned.
+    pub(super) fn mark_ended(&self, id: &str) {
+        // A run may have no log, and a failure only changes the order.
+        if let Ok(log) = File::open(self.0.join(id)) {
+            let _ = futimens(&log, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW);
+        }
     }
 
     /// Removes the oldest logs of the runs that have ended.

@@ -273,3 +273,56 @@ async fn run_finds_the_files_that_were_put_in_its_directory() {
     assert_eq!(whole_log(&driver).await, "given");
     assert_eq!(driver.detail(RUN), Value::Null);
 }
+
+#[tokio::test]
+async fn update_with_the_same_configuration_keeps_a_run_that_has_just_exited() {
+    let host = Host::new();
+    let driver = host.driver();
+    driver.start(RUN, &shell("exit 3")).await.unwrap();
+    exit_code(&driver).await;
+
+    assert!(driver.update(RUN, &shell("exit 3")).await.unwrap());
+}
+
+#[tokio::test]
+async fn directory_that_was_only_filled_is_no_run_and_starts_with_its_files() {
+    let host = Host::new();
+    let work = host.driver().work_dir(RUN);
+    std::fs::create_dir_all(&work).unwrap();
+    std::fs::write(work.join("input"), "").unwrap();
+    std::fs::write(host.run_dir().with_file_name(".DS_Store"), "").unwrap();
+
+    let restarted = host.driver();
+    assert!(restarted.list().await.unwrap().is_empty());
+    restarted.start(RUN, &shell("test -f input")).await.unwrap();
+    assert_eq!(exit_code(&restarted).await, 0);
+}
+
+#[tokio::test]
+async fn run_is_in_another_session_and_its_files_are_private() {
+    use nix::unistd::{Pid, getsid};
+    use std::os::unix::fs::PermissionsExt;
+    let host = Host::new();
+    let driver = host.driver();
+    driver
+        .start(RUN, &shell("echo $$; exec sleep 600"))
+        .await
+        .unwrap();
+    let mut log = driver.open(RUN, json!({ "follow": true })).await.unwrap();
+    let mut line = [0; 16];
+    let length = log.read(&mut line).await.unwrap();
+    let pid = str::from_utf8(&line[..length])
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap();
+
+    let session = getsid(Some(Pid::from_raw(pid)));
+    driver.stop(RUN).await.unwrap();
+
+    assert_ne!(session.unwrap(), getsid(None).unwrap());
+    for folder in ["runs", "logs"] {
+        let metadata = host.directory.path().join(folder).metadata().unwrap();
+        assert_eq!(metadata.permissions().mode() & 0o077, 0);
+    }
+}
