@@ -9,19 +9,22 @@ use std::{fs, io, path::Path, process::Command};
 
 const PYTHON_CHECKERS: [&str; 2] = ["mypy==2.5.*", "ruff==0.17.*"];
 const CONFIGURATION: [&str; 3] = ["package.json", "eslint.config.js", "tsconfig.json"];
+/// The crates whose `assets` have scripts. The first has the configuration for all.
+const CRATES: [&str; 2] = ["core/console", "core/program"];
 
-/// Checks the console's JavaScript with eslint and tsc, in a copy under `target`, so that npm
-/// writes nothing into the source tree. Without npm, appends the reason to `skipped`.
+/// Checks the JavaScript of the console and the status page with eslint and tsc, in a copy under
+/// `target`, so that npm writes nothing into the source tree. Without npm, appends the reason to
+/// `skipped`.
 pub(crate) fn javascript(root: &Path, skipped: &mut Vec<String>) -> Outcome {
     if !on_path("npm") {
-        skipped.push("the checks of the console's scripts: npm is not installed".into());
+        skipped.push("the checks of the pages' scripts: npm is not installed".into());
         return Ok(());
     }
     let dir = root.join("target/scripts");
     if !dir.exists() {
         announce_download("eslint, typescript", &dir);
     }
-    copy(&root.join("core/console"), &dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+    copy(root, &dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     for arguments in [
         "install --prefer-offline --ignore-scripts --no-audit --no-fund",
         "exec --no -- eslint --max-warnings 0 assets",
@@ -60,18 +63,21 @@ pub(crate) fn python(root: &Path, skipped: &mut Vec<String>) -> Outcome {
     succeed(mypy.env("PYTHONPATH", &checkers).current_dir(&sources))
 }
 
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
+fn copy(root: &Path, to: &Path) -> io::Result<()> {
     let assets = to.join("assets");
     if assets.exists() {
         luthier_fstree::remove(&assets)?;
     }
-    fs::create_dir_all(&assets)?;
-    for entry in fs::read_dir(from.join("assets"))? {
-        let entry = entry?;
-        fs::copy(entry.path(), assets.join(entry.file_name()))?;
+    for path in CRATES {
+        let own = assets.join(path);
+        fs::create_dir_all(&own)?;
+        for entry in fs::read_dir(root.join(path).join("assets"))? {
+            let entry = entry?;
+            fs::copy(entry.path(), own.join(entry.file_name()))?;
+        }
     }
     for name in CONFIGURATION {
-        fs::copy(from.join(name), to.join(name))?;
+        fs::copy(root.join(CRATES[0]).join(name), to.join(name))?;
     }
     Ok(())
 }

@@ -114,7 +114,7 @@ fn clippy(packages: &[String], targets: &[&str]) -> Command {
 
 fn check_sources(report: &mut Report) {
     let root = &root();
-    report.step("the console's script", |s| scripts::javascript(root, s));
+    report.step("the pages' scripts", |s| scripts::javascript(root, s));
     report.step("the replay's script", |s| scripts::python(root, s));
     report.step("dependencies of the trait crates", |_| {
         lightweight::check(root)

@@ -32,6 +32,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier-net-node", "dig ip nft"),
     ("luthier-net-wireguard", "ip nft wireguard-go"),
     ("luthier-pki", "openssl update-ca-certificates"),
+    ("luthier-program", "chromium ip"),
     ("luthier-rootless", ""),
     ("luthier-runtime", ""),
     (
@@ -108,10 +109,11 @@ impl Selection {
         programs
     }
 
-    /// Returns whether a selected system test starts a program that another package builds.
+    /// Returns whether a selected system test starts an example, or another package's program.
     pub(super) fn starts_other_packages(&self) -> bool {
+        let starters = ["luthier-bench", "luthier-cli", "luthier-program"];
         let mut selected = self.system.iter();
-        selected.any(|name| name == "luthier-cli" || name == "luthier-bench")
+        selected.any(|name| starters.contains(&name.as_str()))
     }
 
     /// Without root, sets aside the system tests that need it, to run or to install their programs.
