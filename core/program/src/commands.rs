@@ -81,10 +81,14 @@ fn run<W: Spec + JsonSchema>(program: Program<W>) -> Result<ExitCode> {
         let position = commands.iter().position(|it| it.name() == name);
         commands.remove(position.ok_or(Failure::NotBuiltIn(name))?);
     }
+    // The help lists the program's new commands first.
+    let mut added = 0;
     for own in program.commands {
-        match commands.iter_mut().find(|it| it.name() == own.name()) {
-            Some(replaced) => *replaced = own,
-            None => commands.push(own),
+        if let Some(replaced) = commands.iter_mut().find(|it| it.name() == own.name()) {
+            *replaced = own;
+        } else {
+            commands.insert(added, own);
+            added += 1;
         }
     }
 

@@ -11,13 +11,14 @@ use super::{
 };
 use crate::api::{self, PlainHttp};
 use clap::ArgMatches;
-use futures::StreamExt;
+use futures::{StreamExt, TryFutureExt, future::try_join};
 use luthier_core::Cache;
 use luthier_env::{Env, hex};
 use luthier_orchestrator::fleet::{Agent, Client, ErrorKind, Machine, Role, Server, Spec};
 use luthier_store::Store;
 use schemars::JsonSchema;
 use std::{
+    cell::Cell,
     fs::DirBuilder,
     os::unix::fs::DirBuilderExt,
     path::{self, Path, PathBuf},
@@ -25,8 +26,6 @@ use std::{
 };
 
 const AGENT_NAME: &str = "dev";
-/// The agent's directory, within the server's.
-const AGENT_FOLDER: &str = "host";
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -40,6 +39,13 @@ struct Options {
     port: Option<u16>,
     #[command(flatten)]
     labels: Labels,
+}
+
+/// The directory of the server and the agent.
+struct Directory {
+    path: PathBuf,
+    /// Whether the agent has joined, and has yet to stop its runs.
+    may_have_runs: Cell<bool>,
 }
 
 pub(super) fn command<W: Spec + JsonSchema>(
@@ -58,42 +64,43 @@ fn run<W: Spec + JsonSchema>(
     matches: &ArgMatches,
 ) -> Result {
     let is_temporary = options.data_dir.is_none();
-    let directory = match &options.data_dir {
-        Some(directory) => path::absolute(directory).map_err(Failure::file("find", directory))?,
+    let path = match &options.data_dir {
+        Some(path) => path::absolute(path).map_err(Failure::file("find", path))?,
         None => create_temporary(parts.site.name)?,
     };
+    let directory = Directory {
+        path,
+        may_have_runs: Cell::new(false),
+    };
 
-    let prepared = (parts.agent).prepare(AGENT_NAME, &directory.join(AGENT_FOLDER));
+    let prepared = parts.agent.prepare(AGENT_NAME, &directory.of_agent());
     let result = prepared
         .and_then(|()| block_on(async |env| serve(env, parts, options, &directory, matches).await));
 
-    if !is_temporary {
-        return result;
-    }
-    // The directory is all that knows of the runs which an interrupted stop has left.
-    let failure = result.as_ref().err().and_then(|it| it.downcast_ref());
-    if matches!(failure, Some(Failure::Interrupted)) {
-        let directory = directory.display();
+    let path = &directory.path;
+    if directory.may_have_runs.get() {
+        let path = path.display();
         note(format_args!(
-            "`dev --data-dir {directory}` adopts any runs that are left"
+            "`dev --data-dir {path}` adopts any runs that are left"
         ));
-        return result;
+    } else if is_temporary {
+        let removed = luthier_fstree::remove(path).map_err(Failure::file("remove", path));
+        return result.and(removed.map_err(Into::into));
     }
-    let removed = luthier_fstree::remove(&directory).map_err(Failure::file("remove", &directory));
-    result.and(removed.map_err(Into::into))
+    result
 }
 
 async fn serve<W: Spec + JsonSchema>(
     env: &Env,
     parts: Parts<W>,
     options: Options,
-    directory: &Path,
+    directory: &Directory,
     matches: &ArgMatches,
 ) -> Result {
     let mut signals = Signals::new()?.with_hangup()?;
-    let host = Host::new(env, AGENT_NAME, &directory.join(AGENT_FOLDER));
+    let host = Host::new(env, AGENT_NAME, &directory.of_agent());
     let address = format!("127.0.0.1:{}", options.port.unwrap_or(0));
-    let server_options = server::Options::alone(directory, address);
+    let server_options = server::Options::alone(&directory.path, address);
     let guests = api::guests(parts.site, PlainHttp::FromLoopback)?;
 
     let starting = async {
@@ -106,7 +113,7 @@ async fn serve<W: Spec + JsonSchema>(
         return Ok(());
     };
 
-    let welcome = welcome(&server, &parts.variable_prefix, directory);
+    let welcome = welcome(&server, &parts.variable_prefix, &directory.path);
     let result = match agent {
         Ok(agent) => run_agent(env, &server, agent, directory, &welcome, &mut signals).await,
         Err(error) => Err(error),
@@ -120,51 +127,54 @@ async fn run_agent<W: Spec>(
     env: &Env,
     server: &Server<dyn Store>,
     agent: Agent<W>,
-    directory: &Path,
+    directory: &Directory,
     welcome: &[String],
     signals: &mut Signals,
 ) -> Result {
     let address = server.address();
-    let token = server.token(Role::Agent);
-    let mut running = pin!(agent.run(&address, &token));
-    let machine = Machine::real(env, directory);
+    let machine = Machine::real(env, &directory.path);
     let client = Client::<W>::new(&machine, &address, &server.token(Role::Client))?;
+    let token = server.token(Role::Agent);
+    let mut running = pin!(run_until_removed(agent, &address, &token, directory));
 
     // A signal waits for this, because only an agent that has joined can be removed.
     luthier_env::select! {
-        Err(error) = &mut running => return Err(error.into()),
+        ended = &mut running => return ended,
         error = server.stopped() => return Err(error.into()),
         joined = until_joined(&client) => joined?,
     }
+    directory.may_have_runs.set(true);
     let announced = welcome.iter().try_for_each(say);
     if announced.is_ok() {
         luthier_env::select! {
-            Err(error) = &mut running => return Err(error.into()),
+            ended = &mut running => return ended,
             failure = signals.race(server.stopped()) => failure.map_or(Ok(()), Err)?,
         }
     }
 
-    // An agent that is removed stops all its runs, and then ends.
     note("stopping the runs");
-    let removal = async {
-        client.remove_agent(AGENT_NAME).await?;
-        std::future::pending().await
-    };
-    let ended = signals.finish(async {
-        luthier_env::select! {
-            ended = removal => ended,
-            ended = &mut running => ended,
-        }
-    });
-    let Err(error) = ended.await?;
+    let removal = client.remove_agent(AGENT_NAME).err_into();
+    signals.finish(try_join(removal, running)).await??;
+    announced
+}
+
+/// Runs the agent until it is removed from the fleet, which makes it stop all its runs.
+async fn run_until_removed<W: Spec>(
+    agent: Agent<W>,
+    server: &str,
+    token: &str,
+    directory: &Directory,
+) -> Result {
+    let Err(error) = agent.run(server, token).await;
     if *error.kind() != ErrorKind::Revoked {
         return Err(error.into());
     }
+    tracing::info!("the agent was removed, and has stopped its runs");
+    directory.may_have_runs.set(false);
 
     // The next start joins with a new identity.
-    let identity = directory.join(AGENT_FOLDER).join("agent");
-    luthier_fstree::remove(&identity).map_err(Failure::file("remove", &identity))?;
-    announced
+    let identity = directory.of_agent().join("agent");
+    Ok(luthier_fstree::remove(&identity).map_err(Failure::file("remove", &identity))?)
 }
 
 async fn until_joined<W: Spec>(client: &Client<W>) -> Result {
@@ -194,6 +204,12 @@ fn welcome(server: &Server<dyn Store>, variable_prefix: &str, directory: &Path) 
         String::new(),
         "Ready. Ctrl-C stops the fleet and its runs.".to_owned(),
     ]
+}
+
+impl Directory {
+    fn of_agent(&self) -> PathBuf {
+        self.path.join("host")
+    }
 }
 
 fn create_temporary(program: &str) -> Result<PathBuf> {
