@@ -4,6 +4,7 @@ use luthier::fleet::{
     PodInfo, Policy, Resources, Restart, Spec,
     processes::{ProcessConfig, ProcessSpec},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -11,13 +12,15 @@ use std::time::Duration;
 const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A command that runs to its end on some agent.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, clap::Args)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema, clap::Args)]
 pub struct Job {
     /// Waiting jobs start by priority, highest first, and then by age
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+    #[serde(default)]
     pub priority: i32,
     /// The number of further attempts after an exit code other than 0
     #[arg(long, default_value_t = 0)]
+    #[serde(default)]
     pub retries: u32,
     /// The program and its arguments. It can write a result to the file $JOB_RESULT.
     #[arg(last = true, required = true)]

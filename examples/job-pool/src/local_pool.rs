@@ -1,7 +1,7 @@
 //! Servers and agents as child processes on loopback, with their state in a temporary directory.
 
-use crate::{Access, Result};
-use luthier::fleet::{Client, Driver, Env};
+use crate::Result;
+use luthier::fleet::{Client, Driver, Env, Machine};
 use luthier_example_job_pool::{Job, driver};
 use std::{
     collections::BTreeMap,
@@ -54,11 +54,9 @@ impl LocalPool {
             self.processes.insert(name, command.spawn()?);
         }
 
-        let access = Access {
-            servers: self.addresses(),
-            token_file: self.token_file("client"),
-        };
-        access.client(env)
+        let token = fs::read_to_string(self.token_file("client"))?;
+        let machine = Machine::real(env, self.directory());
+        Ok(Client::new(&machine, &self.addresses(), &token)?)
     }
 
     /// Sends SIGKILL to the server at `address`.

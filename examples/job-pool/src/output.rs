@@ -1,7 +1,10 @@
-//! Prints jobs, their logs and their results, and the machines.
+//! Prints jobs, their logs and their results.
 
 use crate::Result;
-use luthier::fleet::{Client, ErrorKind, State, Stream, Work};
+use luthier::fleet::{
+    Client, ErrorKind, State, Stream, Work,
+    program::{Table, printable},
+};
 use luthier_example_job_pool::{Job, LogRequest};
 use std::{
     io::{self, Write},
@@ -10,7 +13,7 @@ use std::{
 
 pub(crate) async fn list(client: &Client<Job>) -> Result {
     let jobs = client.list().await?;
-    print_row(["JOB", "PRIORITY", "STATE", "AGENT", "ATTEMPTS", "RESULT"])?;
+    let mut table = Table::new(["JOB", "PRIORITY", "STATE", "AGENT", "ATTEMPTS", "RESULT"]);
     for job in jobs {
         let state = match job.state {
             _ if job.is_deleting => "stopping".to_owned(),
@@ -20,43 +23,16 @@ pub(crate) async fn list(client: &Client<Job>) -> Result {
             _ => "running".to_owned(),
         };
         let result = job.detail.as_str().unwrap_or(&job.message);
-        print_row([
-            &job.name,
+        table.push([
+            job.name.as_str(),
             &job.spec.priority.to_string(),
             &state,
             job.agent.as_deref().unwrap_or("-"),
             &job.runs.to_string(),
             result.lines().next().unwrap_or_default(),
-        ])?;
+        ]);
     }
-    Ok(())
-}
-
-pub(crate) async fn agents(client: &Client<Job>) -> Result {
-    let agents = client.agents().await?;
-    print_row(["AGENT", "HEALTH"])?;
-    for agent in agents {
-        print_row([&agent.name, &agent.health().to_string()])?;
-    }
-    Ok(())
-}
-
-pub(crate) async fn servers(client: &Client<Job>) -> Result {
-    let servers = client.servers().await?;
-    let scheduler = client.leader().await?;
-    print_row([&format!("{:21}", "SERVER"), "RAFT", "SCHEDULES", "HEALTH"])?;
-    for server in servers {
-        let raft = match (server.leads, server.votes) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "-",
-        };
-        let schedules = (scheduler.as_ref() == Some(&server.address)).to_string();
-        // A server of an earlier release reports no health.
-        let health = server.health.map_or("unknown".into(), |it| it.to_string());
-        print_row([&format!("{:21}", server.address), raft, &schedules, &health])?;
-    }
-    Ok(())
+    Ok(table.print()?)
 }
 
 /// Prints what the latest attempt has written so far.
@@ -104,7 +80,7 @@ pub(crate) async fn result(client: &Client<Job>, name: &str) -> Result<ExitCode>
         writeln!(io::stdout(), "{result}")?;
     }
     if !job.message.is_empty() {
-        eprintln!("{}", job.message);
+        eprintln!("{}", printable(&job.message));
     }
     match job.state {
         State::Exited(code) => Ok(u8::try_from(code)?.into()),
@@ -134,9 +110,4 @@ fn report_missed(attempt: u64) {
 async fn print_log(mut log: Stream) -> Result {
     tokio::io::copy(&mut log, &mut tokio::io::stdout()).await?;
     Ok(())
-}
-
-fn print_row<const N: usize>(cells: [&str; N]) -> io::Result<()> {
-    let row = cells.map(|cell| format!("{cell:<12}")).join(" ");
-    writeln!(io::stdout(), "{}", row.trim_end())
 }

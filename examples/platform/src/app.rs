@@ -1,6 +1,7 @@
 //! The file that describes an app. `web.yaml` is an example.
 
 use luthier::fleet::yaml;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +25,7 @@ pub(crate) struct App {
 }
 
 /// The part of an app that cannot change without replacing its replicas.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Container {
     pub(crate) image: String,
@@ -40,7 +41,7 @@ pub(crate) struct Container {
 }
 
 /// A TCP port of every agent's machine, and the container's port that it leads to.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Port {
     pub(crate) published: NonZeroU16,
@@ -48,7 +49,7 @@ pub(crate) struct Port {
 }
 
 /// An HTTP request, or a TCP connection if there is no path.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct HealthCheck {
     pub(crate) port: NonZeroU16,
@@ -56,7 +57,7 @@ pub(crate) struct HealthCheck {
 }
 
 /// The room that the scheduler sets aside for each replica. It is not a limit.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Reservation {
     pub(crate) cpu_millis: u32,

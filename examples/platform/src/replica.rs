@@ -6,6 +6,7 @@ use luthier::fleet::{
     containers::{Check, ContainerConfig, ContainerSpec, Probe, ProbeType, Timing},
     network::{Protocol, Service},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ pub(crate) const HOST_LABEL: &str = "kubernetes.io/hostname";
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Replica {
     pub(crate) app: String,
     pub(crate) version: u64,

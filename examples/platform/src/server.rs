@@ -1,46 +1,30 @@
 //! A server: the fleet's, with a network and the platform's control loop.
 
-use crate::{Result, controller::Controller, read_text, replica::Replica};
+use crate::{Result, controller::Controller, replica::Replica};
 use luthier::{
-    env::replace_file,
+    env::decode_text,
     fleet::{
-        Env, Machine, Role, Server,
+        Env, ServerBuilder,
         etcd::{self, ClientOptions, Credentials, EtcdStore},
         network::NetworkSettings,
     },
     store::Store,
 };
-use std::{path::PathBuf, sync::Arc};
-
-const TOKEN_FILES: [(Role, &str); 3] = [
-    (Role::Server, "server.token"),
-    (Role::Agent, "agent.token"),
-    (Role::Client, "client.token"),
-];
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 #[derive(clap::Args)]
-pub(crate) struct Options {
-    /// The directory of this server's state and of the token files
-    #[arg(long)]
-    data_dir: PathBuf,
-    /// The HOST:PORT at which others reach this server. Raft uses the next port.
-    #[arg(long, default_value = crate::DEFAULT_SERVER)]
-    address: String,
-    /// The servers to join, separated by commas
-    #[arg(long, requires = "token_file")]
-    join: Option<String>,
-    /// A copy of their server.token
-    #[arg(long, requires = "join")]
-    token_file: Option<PathBuf>,
+pub(crate) struct NetworkFlags {
     /// The range from which containers get their addresses
     #[arg(long, default_value = "10.88.0.0/16")]
     range: String,
-    #[command(flatten)]
-    etcd: EtcdOptions,
 }
 
 #[derive(clap::Args)]
-struct EtcdOptions {
+pub(crate) struct EtcdFlags {
     /// The URLs of an etcd cluster that replaces the built-in store, separated by commas
     #[arg(long = "etcd", value_delimiter = ',')]
     urls: Vec<String>,
@@ -55,41 +39,33 @@ struct EtcdOptions {
     key: Option<PathBuf>,
 }
 
-pub(crate) async fn run(env: &Env, options: Options) -> Result {
-    let machine = Machine::real(env, &options.data_dir);
-    let mut builder = Server::builder::<Replica>(&machine, &options.address)
-        .with_network(NetworkSettings::new(&options.range))
-        .with_loop(Controller::new);
-    if let Some((servers, token_file)) = options.join.zip(options.token_file) {
-        builder = builder.with_join(&servers, &read_text(&token_file)?);
-    }
-
-    let server: Server<dyn Store> = if options.etcd.urls.is_empty() {
-        builder.start().await?.into()
-    } else {
-        let etcd = options.etcd.connect(env).await?;
-        builder.with_store(Arc::new(etcd)).start().await?
-    };
-
-    // Only their owner can read these files, which is not true of most logs.
-    for (role, name) in TOKEN_FILES {
-        replace_file(&options.data_dir.join(name), server.token(role).as_bytes())?;
-    }
-    tracing::info!(address = server.address(), "the server is ready");
-    Err(server.stopped().await.into())
+pub(crate) fn configure(
+    builder: ServerBuilder<Replica>,
+    flags: NetworkFlags,
+) -> Result<ServerBuilder<Replica>> {
+    let network = NetworkSettings::new(&flags.range);
+    Ok(builder.with_network(network).with_loop(Controller::new))
 }
 
-impl EtcdOptions {
-    async fn connect(self, env: &Env) -> Result<EtcdStore> {
-        let mut options = ClientOptions::new(self.urls);
-        if let Some(ca) = self.ca {
-            let identity = match self.cert.zip(self.key) {
-                Some((cert, key)) => Some(Credentials::new(read_text(&cert)?, read_text(&key)?)?),
-                None => None,
-            };
-            let tls = etcd::client_config(env, &read_text(&ca)?, identity.as_ref())?;
-            options = options.with_tls(Arc::new(tls));
-        }
-        Ok(EtcdStore::connect(env, options).await?)
+/// Connects to etcd, if the flags name one.
+pub(crate) async fn open_etcd(env: &Env, flags: EtcdFlags) -> Result<Option<Arc<dyn Store>>> {
+    if flags.urls.is_empty() {
+        return Ok(None);
     }
+    let mut options = ClientOptions::new(flags.urls);
+    if let Some(ca) = flags.ca {
+        let identity = match flags.cert.zip(flags.key) {
+            Some((cert, key)) => Some(Credentials::new(read_text(&cert)?, read_text(&key)?)?),
+            None => None,
+        };
+        let tls = etcd::client_config(env, &read_text(&ca)?, identity.as_ref())?;
+        options = options.with_tls(Arc::new(tls));
+    }
+    Ok(Some(Arc::new(EtcdStore::connect(env, options).await?)))
+}
+
+fn read_text(path: &Path) -> Result<String> {
+    let text = fs::read(path).and_then(|bytes| decode_text(&bytes));
+    let text = text.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    Ok(text.trim().to_owned())
 }
