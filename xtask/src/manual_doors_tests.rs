@@ -42,7 +42,7 @@ fn paths_into_the_facade_in_prose_start_at_its_front_page() {
 #[test]
 fn tutorial_depends_only_on_the_feature_of_its_door() {
     for (tutorial, door) in [
-        ("orchestrator", "fleet"),
+        ("orchestrator", "program"),
         ("operator", "operator"),
         ("embedding", "cluster"),
     ] {

@@ -15,6 +15,8 @@ use std::{
 
 /// The tutorials that build a program in steps.
 const TUTORIALS: [&str; 3] = ["embedding", "operator", "orchestrator"];
+/// The pages whose programs read the arguments of their process.
+const COMMAND_LINE_PAGES: [&str; 2] = ["docs/sdk/command-line.md", "docs/sdk/fleet-program.md"];
 
 fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(root().join(path)).unwrap()
@@ -25,6 +27,7 @@ fn every_code_block_is_claimed_by_a_test() {
     let cluster_tests = read_all(&root().join("examples/cluster/tests"), "rs");
     let other_tests = [
         "core/cluster/tests/in_process/test_cluster/tutorial.rs",
+        "core/program/tests/commands/dev.rs",
         "examples/job-pool/tests/pool/demo.rs",
         "xtask/src/dist/check.rs",
         "xtask/src/manual_tests.rs",
@@ -36,7 +39,9 @@ fn every_code_block_is_claimed_by_a_test() {
         ("rust", "step") => TUTORIALS.map(tutorial_page).contains(&block.page),
         ("rust" | "rust,test_harness", "") => is_doctest(&block.page),
         // A whole command line cannot run as a doctest, so these are only compiled.
-        ("rust,no_run", "") if block.page == "docs/sdk/command-line.md" => is_doctest(&block.page),
+        ("rust,no_run", "") if COMMAND_LINE_PAGES.contains(&&*block.page) => {
+            is_doctest(&block.page)
+        }
         // It needs user namespaces, and a system test runs the copy.
         ("rust,no_run", "") => {
             block.text == read("core/cluster/tests/system/containers/guide_example.rs")
@@ -110,6 +115,7 @@ fn tutorials_have_the_dependencies_of_the_readme_and_existing_features() {
         block("embedding-dependencies"),
         block("operator-dependencies"),
         block("orchestrator-dependencies"),
+        block("program-dependencies"),
     ];
 
     for line in manifests.iter().flat_map(Block::lines) {

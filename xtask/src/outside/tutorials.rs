@@ -22,7 +22,7 @@ pub(super) fn run(source: &Source, feature: &str) -> Outcome {
     Plan::announce(&["ip", "kubectl"]).install();
 
     let orchestrator = Tutorial::build("orchestrator", source, feature)?;
-    succeed(&mut orchestrator.program())?;
+    run_fleet(&orchestrator)?;
 
     let operator = Tutorial::build("operator", source, feature)?;
     succeed(&mut operator.project.test())?;
@@ -41,6 +41,20 @@ pub(super) fn run(source: &Source, feature: &str) -> Outcome {
         isolated
             .join()
             .map_err(|_| "the embedded cluster's steps panicked")?
+    })
+}
+
+/// Runs a task in a fleet of one process.
+fn run_fleet(orchestrator: &Tutorial) -> Outcome {
+    let mut dev = orchestrator.program();
+    dev.args(block("farm-dev").text.split_whitespace().skip(1));
+
+    orchestrator.while_running(dev, "Ready.", || {
+        let program = orchestrator.program().get_program().display().to_string();
+        let steps = block("farm-apply").text;
+        orchestrator.sh(&format!(
+            "farm() {{ '{program}' \"$@\"; }}\neval \"$(grep '^export ' log)\"\n{steps}"
+        ))
     })
 }
 

@@ -1,8 +1,9 @@
 //! The programs of the README and the tutorials, with the commands and the output that those show.
 
 use crate::sandbox::{Sandbox, built_program};
-use luthier_lab::{Daemon, manual::block, output};
-use std::process::Command;
+use luthier_lab::{Daemon, manual::block, output, require};
+use std::{os::unix::fs::symlink, process::Command};
+use tempfile::TempDir;
 
 fn program(name: &str) -> Command {
     let mut command = Command::new(built_program("examples/tutorials"));
@@ -21,17 +22,38 @@ fn programs_of_the_readme_print_what_it_shows() {
 
 #[test]
 fn orchestrator_prints_the_output_of_each_step() {
-    let steps = [
-        block("fleet-placed"),
-        block("fleet-waiting"),
-        block("fleet-moved"),
-        block("fleet-rejoined"),
-        block("fleet-restarted"),
-    ];
-    let printed = output(&mut program("orchestrator")).unwrap();
-    for step in steps {
-        step.assert_printed_in(&printed);
+    require::programs(&["bash", "curl"]);
+    let directory = TempDir::new().unwrap();
+    let link = directory.path().join("farm");
+    symlink(built_program("examples/tutorials"), link).unwrap();
+    let bash = |script: &str| {
+        let mut command = Command::new("bash");
+        command.args(["-euc", &format!("PATH=$PWD:$PATH\n{script}")]);
+        command.env("no_proxy", "127.0.0.1");
+        command.current_dir(directory.path());
+        command
+    };
+
+    let start = bash(&format!("exec {}", block("farm-dev").text));
+    let mut dev = Daemon::start(start, &directory.path().join("log"), "Ready.").unwrap();
+    let log = dev.log();
+    let exports = Vec::from_iter(log.lines().filter(|line| line.starts_with("export "))).join("\n");
+
+    for (step, shown) in [
+        (block("farm-apply"), block("farm-applied")),
+        (block("farm-agent"), block("farm-joined")),
+        (block("farm-http"), block("farm-called")),
+    ] {
+        // A step that fails must not leave its agent behind.
+        let script = format!(
+            "trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{exports}\n{}",
+            step.text
+        );
+        shown.assert_printed_in(&output(&mut bash(&script)).unwrap());
     }
+
+    dev.signal("INT");
+    assert!(dev.wait());
 }
 
 #[test]
