@@ -111,6 +111,22 @@ struct OrchestratorGuide;
 struct FleetContainersGuide;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-program.md")]
+struct FleetProgramGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-http.md")]
+struct FleetHttpGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-tenants.md")]
+struct FleetTenantsGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-processes.md")]
+struct FleetProcessesGuide;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../../docs/sdk/fleet-operations.md")]
 struct FleetOperationsGuide;
 

@@ -5,9 +5,10 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
 use luthier_lab::Outcome;
 use luthier_orchestrator::fleet::{Agent, Machine, Role, Server};
+use luthier_program::Program;
 use luthier_sched::{Framework, TieBreak, plugins::NodeResourcesFit};
 use nix::sys::{prctl::set_pdeathsig, signal::Signal};
-use std::{ops::Range, path::Path};
+use std::{ops::Range, path::Path, process::ExitCode};
 
 /// The start of the line that a child prints once it runs. The server adds its tokens.
 pub(crate) const READY: &str = "ready";
@@ -31,6 +32,13 @@ pub(crate) async fn server(env: &Env, directory: &str, address: &str) -> Outcome
         server.token(Role::Agent)
     );
     Err(server.stopped().await.into())
+}
+
+/// Runs the command in this process's arguments as a [`Program`].
+pub(crate) fn program() -> Outcome<ExitCode> {
+    set_pdeathsig(Signal::SIGKILL)?;
+    let program = Program::<Job>::new("bench", async |host| Ok(NullDriver::new(host.env())));
+    Ok(program.main())
 }
 
 /// Runs an agent with room for `slots` jobs for each of `numbers`, until one fails.

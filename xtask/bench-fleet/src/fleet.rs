@@ -211,7 +211,7 @@ fn child(role: &str, directory: &Path, address: &str) -> Outcome<Command> {
 }
 
 /// Returns an address whose port is free, as is the next one, which Raft takes.
-fn free_address() -> Outcome<String> {
+pub(crate) fn free_address() -> Outcome<String> {
     let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
     // Concurrent benchmarks start at different ports.
     let mut ports = PORTS.step_by(2).skip(std::process::id() as usize % 4096);

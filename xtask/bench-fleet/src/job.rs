@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::sync::Notify;
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, schemars::JsonSchema)]
 pub(crate) struct Job {
     /// The time after which it exits with 0. Without one it runs until it is stopped. A job
     /// that takes no time also expires at once.
