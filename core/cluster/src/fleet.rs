@@ -255,14 +255,14 @@ pub mod parts {
 #[cfg(feature = "fleet")]
 pub mod processes {
     #[doc(inline)]
-    pub use luthier_processes::*;
+    pub use luthier_processes::{ProcessConfig, ProcessSpec, Processes, run_if_asked};
 }
 
 /// The types with which a [`Program`] takes commands, flags and routes of your own.
 #[cfg(feature = "program")]
 pub mod program {
     #[doc(inline)]
-    pub use luthier_program::*;
+    pub use luthier_program::{ApiError, Call, CommandError, Host, Table, attach, printable};
 }
 
 /// Namespaces in which an agent runs containers and their network without root.

@@ -100,7 +100,7 @@ impl<W: Spec + JsonSchema> Program<W> {
     }
 
     /// Changes the settings of each server, for example to add a [loop](ServerBuilder::with_loop).
-    /// The built-in flags are applied afterwards, and include the backups.
+    /// The built-in flags are applied afterwards.
     pub fn with_server(
         self,
         configure: impl FnOnce(ServerBuilder<W>) -> ServerBuilder<W> + 'static,
@@ -167,6 +167,13 @@ impl<W: Spec + JsonSchema> Program<W> {
     ) -> Self {
         let cell = Box::new(cell);
         self.site.columns.push(Column { heading, cell });
+        self
+    }
+
+    /// Sets the least width of a column of `list`, `agents` and `servers`, in characters. The default
+    /// is 12.
+    pub fn with_min_column_width(mut self, chars: usize) -> Self {
+        self.site.min_column_chars = chars;
         self
     }
 

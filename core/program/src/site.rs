@@ -3,10 +3,14 @@
 use crate::{objects::Kind, route::Route};
 use luthier_orchestrator::fleet::Work;
 
+pub(crate) const MIN_COLUMN_CHARS: usize = 12;
+
 pub(crate) struct Site<W> {
     /// The program's name.
     pub(crate) name: &'static str,
     pub(crate) columns: Vec<Column<W>>,
+    /// The least width of a column in the tables of work and machines.
+    pub(crate) min_column_chars: usize,
     pub(crate) kinds: Vec<Kind>,
     pub(crate) routes: Vec<Route<W>>,
 }
@@ -22,6 +26,7 @@ impl<W> Site<W> {
         Self {
             name,
             columns: vec![],
+            min_column_chars: MIN_COLUMN_CHARS,
             kinds: vec![],
             routes: vec![],
         }

@@ -26,19 +26,21 @@ pub(crate) struct Exec {
     command: Vec<String>,
 }
 
+pub(crate) const COLUMN_CHARS: usize = 15;
+
 pub(crate) async fn status(client: &Client<Replica>, (): ()) -> Result {
     let deployments = changes::load(client).await?;
     let leader = client.leader().await?;
-    Table::new(["LEADER", leader.as_deref().unwrap_or("-")]).print()?;
+    table(["LEADER", leader.as_deref().unwrap_or("-")]).print()?;
 
-    let mut apps = Table::new(["APP", "VERSION", "ROLLOUT", "MESSAGE"]);
+    let mut apps = table(["APP", "VERSION", "ROLLOUT", "MESSAGE"]);
     for deployment in deployments.list() {
         let version = deployment.current.version.to_string();
         let phase = format!("{:?}", deployment.phase);
         apps.push([deployment.name(), &version, &phase, &deployment.message]);
     }
 
-    let mut replicas = Table::new(["REPLICA", "AGENT", "STATE", "RUNS", "MESSAGE"]);
+    let mut replicas = table(["REPLICA", "AGENT", "STATE", "RUNS", "MESSAGE"]);
     for replica in client.list().await? {
         let agent = replica.agent.as_deref().unwrap_or("-");
         let state = state_of(&replica);
@@ -46,7 +48,7 @@ pub(crate) async fn status(client: &Client<Replica>, (): ()) -> Result {
         replicas.push([replica.name.as_str(), agent, state, &runs, &replica.message]);
     }
 
-    let mut agents = Table::new(["AGENT", "STATE", "AVAILABILITY"]);
+    let mut agents = table(["AGENT", "STATE", "AVAILABILITY"]);
     for agent in client.agents().await? {
         let state = if agent.is_ready() {
             "Ready"
@@ -104,4 +106,8 @@ fn state_of(replica: &Work<Replica>) -> &'static str {
         State::Starting => "Starting",
         _ => "Waiting",
     }
+}
+
+fn table<const N: usize>(headings: [&str; N]) -> Table {
+    Table::new(headings).with_min_width(COLUMN_CHARS)
 }

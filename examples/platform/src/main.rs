@@ -47,6 +47,7 @@ fn main() -> ExitCode {
     luthier::fleet::containers::run_if_asked();
 
     Program::from_agent("platform", agent::build)
+        .with_min_column_width(inspection::COLUMN_CHARS)
         .with_about(env!("CARGO_PKG_DESCRIPTION"))
         .with_agent_preparation(agent::enter_namespaces)
         .with_server_flags(server::configure)

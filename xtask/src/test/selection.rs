@@ -32,7 +32,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier-net-node", "dig ip nft"),
     ("luthier-net-wireguard", "ip nft wireguard-go"),
     ("luthier-pki", "openssl update-ca-certificates"),
-    ("luthier-program", "chromium ip"),
+    ("luthier-program", "chromium curl ip"),
     ("luthier-rootless", ""),
     ("luthier-runtime", ""),
     (

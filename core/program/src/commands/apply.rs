@@ -7,7 +7,7 @@ use super::{
     output::{note, progress, say},
     wait::{self, Condition},
 };
-use crate::{objects::Kind, site::Site};
+use crate::{api_error::ApiError, objects::Kind, site::Site};
 use futures::{StreamExt, TryStreamExt, stream};
 use luthier_env::{decode_text, error_chain};
 use luthier_orchestrator::fleet::{self, Client, ErrorKind, Spec};
@@ -103,38 +103,50 @@ async fn write<W: Spec>(
 
     // Work may refer to objects.
     for (kind, name, spec) in &manifest.objects {
-        let outcome = put_object(client, kind, name, spec).await?;
-        report
-            .applied
-            .push(format!("{}/{name} {outcome}", kind.plural));
+        let reference = format!("{}/{name}", kind.plural);
+        match put_object(client, kind, name, spec).await {
+            Ok(outcome) => report.applied.push(format!("{reference} {outcome}")),
+            Err(error) if error.status() == 503 => return Err(error.into()),
+            Err(error) => report.refused.push(format!("{reference}: {error}")),
+        }
         bar.inc(1);
     }
 
     for batch in manifest.works.chunks(BATCH_WORKS) {
         // A creation also succeeds if the work exists with the same spec.
-        let reads = stream::iter(batch).map(|(name, _)| client.get(name));
+        let reads = stream::iter(batch).map(|(name, _)| exists(client, name));
         let earlier: Vec<_> = reads.buffered(CONCURRENT_READS).try_collect().await?;
         let created = client.create_all(batch).await;
 
+        let mut outage = None;
         for (((name, spec), earlier), created) in batch.iter().zip(earlier).zip(created) {
             let outcome = match created {
-                Ok(()) if earlier.is_some() => Ok("unchanged"),
+                Ok(()) if earlier => Ok("unchanged"),
                 Ok(()) => Ok("created"),
-                Err(error) if *error.kind() == ErrorKind::Exists => {
+                Err(error) if *error.kind() == ErrorKind::Exists && outage.is_none() => {
                     update(client, name, spec).await
                 }
                 Err(error) => Err(error),
             };
             match outcome {
                 Ok(outcome) => report.applied.push(format!("{name} {outcome}")),
-                // Each further item would take as long to fail.
-                Err(error) if *error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+                Err(error) if *error.kind() == ErrorKind::Unavailable => outage = Some(error),
                 Err(error) => report.refused.push(error_chain(&error)),
             }
             bar.inc(1);
         }
+        // Each further item would take as long to fail.
+        outage.map_or(Ok(()), Err)?;
     }
     Ok(())
+}
+
+async fn exists<W: Spec>(client: &Client<W>, name: &str) -> fleet::Result<bool> {
+    match client.get(name).await {
+        // The write meets the same mistake, and refuses only this work.
+        Err(error) if *error.kind() == ErrorKind::Invalid => Ok(true),
+        found => Ok(found?.is_some()),
+    }
 }
 
 async fn update<W: Spec>(client: &Client<W>, name: &str, spec: &W) -> fleet::Result<&'static str> {
@@ -155,7 +167,7 @@ async fn put_object<W: Spec>(
     kind: &Kind,
     name: &str,
     spec: &Value,
-) -> Result<&'static str> {
+) -> Result<&'static str, ApiError> {
     let store = client.store();
     if kind
         .put(&*store, name, spec.clone(), Some(0))

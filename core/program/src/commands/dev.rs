@@ -5,16 +5,19 @@ use super::{
     agent::Labels,
     command::{Command, Parts, block_on},
     failure::{Failure, Result},
+    machines::until_drained,
     output::{note, say},
     server,
     signals::Signals,
 };
 use crate::api::{self, PlainHttp};
 use clap::ArgMatches;
-use futures::{StreamExt, TryFutureExt, future::try_join};
+use futures::{StreamExt, future::try_join};
 use luthier_core::Cache;
 use luthier_env::{Env, hex};
-use luthier_orchestrator::fleet::{Agent, Client, ErrorKind, Machine, Role, Server, Spec};
+use luthier_orchestrator::fleet::{
+    Agent, Availability, Client, ErrorKind, Machine, Role, Server, Spec,
+};
 use luthier_store::Store;
 use schemars::JsonSchema;
 use std::{
@@ -137,23 +140,38 @@ async fn run_agent<W: Spec>(
     let token = server.token(Role::Agent);
     let mut running = pin!(run_until_removed(agent, &address, &token, directory));
 
-    // A signal waits for this, because only an agent that has joined can be removed.
+    // An earlier start may have left runs, and been cut short while it drained the agent.
+    let joined = async {
+        until_joined(&client).await?;
+        Result::<_>::Ok(
+            client
+                .set_availability(AGENT_NAME, Availability::Active)
+                .await?,
+        )
+    };
     luthier_env::select! {
-        ended = &mut running => return ended,
+        ended = &mut running => return ended.and(Err(Failure::AgentRemoved.into())),
         error = server.stopped() => return Err(error.into()),
-        joined = until_joined(&client) => joined?,
+        joined = signals.race(joined) => joined.ok_or(Failure::NotStarted)??,
     }
     directory.may_have_runs.set(true);
     let announced = welcome.iter().try_for_each(say);
     if announced.is_ok() {
         luthier_env::select! {
-            ended = &mut running => return ended,
+            ended = &mut running => return ended.and(Err(Failure::AgentRemoved.into())),
             failure = signals.race(server.stopped()) => failure.map_or(Ok(()), Err)?,
         }
     }
 
     note("stopping the runs");
-    let removal = client.remove_agent(AGENT_NAME).err_into();
+    // Only a drain confirms each stop. The removal also ends a run that was bound meanwhile.
+    let removal = async {
+        client
+            .set_availability(AGENT_NAME, Availability::Draining)
+            .await?;
+        until_drained(&client, AGENT_NAME).await?;
+        Ok(client.remove_agent(AGENT_NAME).await?)
+    };
     signals.finish(try_join(removal, running)).await??;
     announced
 }

@@ -39,6 +39,10 @@ pub(super) enum Failure {
     Stream(io::Error),
     /// A second signal has cut a stop short.
     Interrupted,
+    /// A signal has come before the agent of `dev` had joined.
+    NotStarted,
+    /// Somebody else has removed the agent of `dev`.
+    AgentRemoved,
 }
 
 impl Failure {
@@ -82,6 +86,8 @@ impl fmt::Display for Failure {
                 f.write_str("this command needs --token-file with a server's server.token")
             }
             Self::Stream(_) => f.write_str("the stream from the run has ended early"),
+            Self::NotStarted => f.write_str("a signal has cut the start short"),
+            Self::AgentRemoved => f.write_str("the agent was removed; start again"),
             Self::Interrupted => f.write_str("a second signal has cut the stop short"),
         }
     }

@@ -14,6 +14,7 @@ use luthier_orchestrator::fleet::{
     kit::{Phase, check_name},
 };
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 const PAGE_OBJECTS: usize = 100;
 
@@ -78,7 +79,7 @@ async fn list<W: Spec>(site: &Site<W>, client: &Client<W>, options: List) -> Res
     let mut headings = vec!["NAME", "STATE", "AGENT", "RUNS"];
     headings.extend(site.columns.iter().map(|column| column.heading));
     headings.push("MESSAGE");
-    let mut table = Table::new(headings);
+    let mut table = Table::new(headings).with_min_width(site.min_column_chars);
     for work in works {
         let agent = work.agent.clone().unwrap_or_default();
         let mut cells = vec![
@@ -167,30 +168,29 @@ async fn delete<W: Spec>(site: &Site<W>, client: &Client<W>, options: Delete) ->
 
     // A typo must not pass for a deletion, and must not leave the command half done.
     let mut items = vec![];
+    let mut works = BTreeMap::new();
     for reference in &options.names {
         let (kind, name) = locate(site, reference)?;
         if let Some(kind) = kind {
             kind.revision(&*store, name).await?;
         } else {
-            require_work(client, name).await?;
+            works.insert(name.to_owned(), require_work(client, name).await?);
         }
         items.push((kind, name));
     }
 
-    let mut works = vec![];
     for (kind, name) in items {
         if let Some(kind) = kind {
             kind.delete(&*store, name, None).await?;
         } else {
             client.delete(name).await?;
-            works.push(name.to_owned());
         }
         bar.inc(1);
     }
     drop(bar);
 
     if options.wait {
-        wait::reach_all(client, &works, Condition::Deleted, &mut vec![]).await?;
+        wait::reach_all(client, works, Condition::Deleted, &mut vec![]).await?;
     }
     let mut lines = options.names.iter().map(|name| format!("{name} deleted"));
     lines.try_for_each(say)
@@ -201,13 +201,13 @@ pub(super) async fn find_work<W: Spec>(client: &Client<W>, name: &str) -> Result
     Ok(work.ok_or_else(|| Failure::NoSuchWork(name.to_owned()))?)
 }
 
-/// Fails if there is no such work. Work whose spec does not decode must still be removable.
-async fn require_work<W: Spec>(client: &Client<W>, name: &str) -> Result {
+/// Returns the work's UID, and fails if there is no such work. Work whose spec does not decode must still be removable.
+async fn require_work<W: Spec>(client: &Client<W>, name: &str) -> Result<Option<u64>> {
     check_name(name)?;
     match client.get(name).await {
         Ok(None) => Err(Failure::NoSuchWork(name.to_owned()).into()),
         Err(error) if *error.kind() != ErrorKind::Invalid => Err(error.into()),
-        _ => Ok(()),
+        found => Ok(found.ok().flatten().map(|work| work.uid)),
     }
 }
 

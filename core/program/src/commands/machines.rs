@@ -6,13 +6,18 @@ use super::{
     failure::{Failure, Result},
     output::{Format, Table, print_json, progress, say},
 };
-use crate::views::{AgentView, ServerView};
+use crate::{
+    site::Site,
+    views::{AgentView, ServerView},
+};
 use futures::StreamExt;
 use luthier_core::Cache;
 use luthier_orchestrator::fleet::{AgentStatus, Availability, Client, Spec, State, Work};
 
 /// The changes after which a drain counts its runs again at the latest.
 const CHANGES_PER_COUNT: usize = 1024;
+/// The longest IPv4 address with its port.
+const ADDRESS_CHARS: usize = 21;
 
 #[derive(clap::Args)]
 #[group(skip)]
@@ -59,8 +64,8 @@ struct Move {
 
 pub(super) fn commands<W: Spec>() -> [Command<W>; 8] {
     [
-        Command::remote("agents", "Lists the agents with their health", agents),
-        Command::remote("servers", "Lists the servers with their health", servers),
+        Command::on_site("agents", "Lists the agents with their health", agents),
+        Command::on_site("servers", "Lists the servers with their health", servers),
         Command::remote(
             "drain",
             "Moves an agent's work to others, and waits until it has none",
@@ -90,7 +95,7 @@ pub(super) fn commands<W: Spec>() -> [Command<W>; 8] {
     ]
 }
 
-async fn agents<W: Spec>(client: &Client<W>, options: Agents) -> Result {
+async fn agents<W: Spec>(site: &Site<W>, client: &Client<W>, options: Agents) -> Result {
     let agents = client.agents().await?;
     if options.format.json {
         return print_json(&Vec::from_iter(agents.into_iter().map(AgentView::from)));
@@ -105,7 +110,7 @@ async fn agents<W: Spec>(client: &Client<W>, options: Agents) -> Result {
         "LABELS",
     ];
     let columns = if options.wide { headings.len() } else { 2 };
-    let mut table = Table::new(&headings[..columns]);
+    let mut table = Table::new(&headings[..columns]).with_min_width(site.min_column_chars);
     for agent in agents {
         let capacity = agent.capacity();
         let labels = agent.labels.iter();
@@ -123,7 +128,7 @@ async fn agents<W: Spec>(client: &Client<W>, options: Agents) -> Result {
     Ok(table.print()?)
 }
 
-async fn servers<W: Spec>(client: &Client<W>, format: Format) -> Result {
+async fn servers<W: Spec>(site: &Site<W>, client: &Client<W>, format: Format) -> Result {
     let servers = client.servers().await?;
     let scheduler = client.leader().await?;
     if format.json {
@@ -131,7 +136,13 @@ async fn servers<W: Spec>(client: &Client<W>, format: Format) -> Result {
         return print_json(&Vec::from_iter(servers.into_iter().map(view)));
     }
 
-    let mut table = Table::new(["SERVER", "RAFT", "SCHEDULES", "HEALTH"]);
+    let mut table = Table::new([
+        &format!("{:ADDRESS_CHARS$}", "SERVER"),
+        "RAFT",
+        "SCHEDULES",
+        "HEALTH",
+    ])
+    .with_min_width(site.min_column_chars);
     for server in servers {
         let raft = match (server.leads, server.votes) {
             (true, _) => "leader",
@@ -154,16 +165,21 @@ async fn drain<W: Spec>(client: &Client<W>, Drain { name, detach }: Drain) -> Re
     if detach {
         return say(format_args!("draining the agent {name}"));
     }
+    until_drained(client, &name).await?;
+    say(format_args!("drained the agent {name}"))
+}
 
+/// Waits until the agent `name` has confirmed the stop of all its runs.
+pub(super) async fn until_drained<W: Spec>(client: &Client<W>, name: &str) -> Result {
     let bar = progress("draining", 1);
     let works = client.watch();
     works.ready().await?;
     let mut changes = works.subscribe().ready_chunks(CHANGES_PER_COUNT);
     loop {
         let all = works.list();
-        let left = all.iter().filter(|work| may_run_on(work, &name)).count();
+        let left = all.iter().filter(|work| may_run_on(work, name)).count();
         if left == 0 {
-            break;
+            return Ok(());
         }
         bar.set_message(format!("{left} left"));
         luthier_env::select! {
@@ -171,8 +187,6 @@ async fn drain<W: Spec>(client: &Client<W>, Drain { name, detach }: Drain) -> Re
             _ = changes.next() => {}
         }
     }
-    drop(bar);
-    say(format_args!("drained the agent {name}"))
 }
 
 fn may_run_on<W>(work: &Work<W>, agent: &str) -> bool {

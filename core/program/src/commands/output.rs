@@ -2,6 +2,7 @@
 //! characters may control the terminal.
 
 use super::failure::Result;
+use crate::site::MIN_COLUMN_CHARS;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use std::{
@@ -10,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-const MIN_COLUMN_CHARS: usize = 12;
 /// A longer cell shifts the rest of its own row, and not all rows.
 const MAX_COLUMN_CHARS: usize = 64;
 const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
@@ -28,6 +28,7 @@ const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
 #[derive(Clone, Debug)]
 pub struct Table {
     rows: Vec<Vec<String>>,
+    min_width: usize,
 }
 
 #[derive(clap::Args)]
@@ -41,9 +42,19 @@ pub(super) struct Format {
 impl Table {
     /// Creates a table with this first row.
     pub fn new(headings: impl IntoIterator<Item: AsRef<str>>) -> Self {
-        let mut table = Self { rows: vec![] };
+        let mut table = Self {
+            rows: vec![],
+            min_width: MIN_COLUMN_CHARS,
+        };
         table.push(headings);
         table
+    }
+
+    /// Sets the least width of a column, in characters. The default is 12.
+    #[must_use]
+    pub fn with_min_width(mut self, chars: usize) -> Self {
+        self.min_width = chars;
+        self
     }
 
     /// Adds a row.
@@ -59,9 +70,9 @@ impl Table {
     pub fn print(&self) -> io::Result<()> {
         let mut widths = vec![];
         for row in &self.rows {
-            widths.resize(widths.len().max(row.len()), MIN_COLUMN_CHARS);
+            widths.resize(widths.len().max(row.len()), self.min_width);
             for (width, cell) in widths.iter_mut().zip(row) {
-                *width = (cell.chars().count() + 1).clamp(*width, MAX_COLUMN_CHARS);
+                *width = cell.chars().count().min(MAX_COLUMN_CHARS).max(*width);
             }
         }
 

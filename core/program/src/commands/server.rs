@@ -16,6 +16,7 @@ use luthier_orchestrator::fleet::{
 };
 use luthier_pki::{Credentials, ServerIdentity, read_pem};
 use luthier_store::Store;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use schemars::JsonSchema;
 use std::{
     fs,
@@ -101,6 +102,7 @@ async fn run<W: Spec + JsonSchema>(
     options: &Options,
     matches: &ArgMatches,
 ) -> Result {
+    raise_open_files();
     let mut signals = Signals::new()?;
     let guests = api::guests(parts.site, PlainHttp::Refused)?;
     let starting = parts.server.start(env, options, guests, matches);
@@ -111,7 +113,9 @@ async fn run<W: Spec + JsonSchema>(
 
     let serve = async {
         tracing::info!(address = server.address(), "the server is ready");
-        say(server.address())?;
+        if let Err(error) = say(server.address()) {
+            tracing::warn!(%error, "cannot print the server's address");
+        }
         Err(server.stopped().await.into())
     };
     if let Some(failed) = signals.race(serve).await {
@@ -136,18 +140,16 @@ impl<W: Spec> ServerHooks<W> {
     ) -> Result<Server<dyn Store>> {
         let machine = Machine::real(env, &options.data_dir);
         let mut builder = Server::builder(&machine, &options.address);
+        let store = (self.store)(env.clone(), matches.clone()).await?;
+
+        // The flag overrides the program's own backups, and those override the default.
+        if store.is_none() && options.backup_dir.is_none() {
+            builder = builder.with_backups(backups_in(&options.data_dir.join("backups"))?);
+        }
         for configure in self.settings {
             builder = configure(builder, matches)?;
         }
-        builder = options.configure(env, builder, guests)?;
-
-        // The builder refuses backups of another store, so only the default gives way to one.
-        let store = (self.store)(env.clone(), matches.clone()).await?;
-        let default = store.is_none().then(|| options.data_dir.join("backups"));
-        if let Some(directory) = options.backup_dir.clone().or(default) {
-            let disk = RealDisk::new(&directory).map_err(Failure::file("create", &directory))?;
-            builder = builder.with_backups(Backups::on(Arc::new(disk)));
-        }
+        let builder = options.configure(env, builder, guests)?;
         let server = match store {
             Some(store) => builder.with_store(store).start().await?,
             None => builder.start().await?.into(),
@@ -203,6 +205,9 @@ impl Options {
         if let (Some(servers), Some(token_file)) = (&self.join, &self.token_file) {
             builder = builder.with_join(servers, &read_token(token_file)?);
         }
+        if let Some(directory) = &self.backup_dir {
+            builder = builder.with_backups(backups_in(directory)?);
+        }
         for part in &self.accept_loss {
             builder = builder.with_accepted_loss(match part {
                 LostPart::Store => Loss::Store,
@@ -217,6 +222,20 @@ impl Options {
             guests.identity = Some(identity?);
         }
         Ok(kit::with_guests(builder, guests))
+    }
+}
+
+fn backups_in(directory: &Path) -> Result<Backups> {
+    let disk = RealDisk::new(directory).map_err(Failure::file("create", directory))?;
+    Ok(Backups::on(Arc::new(disk)))
+}
+
+/// Raises the soft limit to the hard one. A login shell's 1,024 would bound the server's clients.
+fn raise_open_files() {
+    let raised = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+    if let Err(error) = raised {
+        tracing::warn!(%error, "cannot raise the limit of open files");
     }
 }
 

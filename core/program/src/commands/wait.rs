@@ -2,17 +2,24 @@
 
 use super::{
     command::{Command, parse_duration},
-    failure::Result,
+    failure::{Failure, Result},
     output::{note, printable, progress, say},
 };
-use futures::{StreamExt, stream};
+use futures::{StreamExt, future::try_join_all};
+use indicatif::ProgressBar;
+use luthier_core::{Cache, Delta};
 use luthier_orchestrator::fleet::{Client, ErrorKind, Spec, State, Work, kit::Phase};
-use std::{collections::BTreeSet, process::ExitCode, time::Duration};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    process::ExitCode,
+    time::Duration,
+};
 
 /// The exit code of `timeout`.
 const TIMED_OUT: u8 = 124;
-/// With more, the client would follow the names of all work.
-const CONCURRENT_WAITS: usize = 32;
+/// For more names, one watch of all work is cheaper than a connection for each.
+const MAX_SINGLE_WAITS: usize = 32;
 /// The works whose state a timeout reports.
 const MAX_EXPLAINED_WORKS: usize = 20;
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +76,8 @@ pub(super) async fn until_all<W: Spec>(
     timeout: Option<Duration>,
 ) -> Result<ExitCode> {
     let mut outcomes = vec![];
-    let reached = reach_all(client, names, condition, &mut outcomes);
+    let works = names.iter().map(|name| (name.clone(), None)).collect();
+    let reached = reach_all(client, works, condition, &mut outcomes);
     let is_in_time = match timeout {
         Some(limit) => client
             .env()
@@ -108,40 +116,117 @@ pub(super) async fn until_all<W: Spec>(
     Ok(TIMED_OUT.into())
 }
 
-/// Adds the outcome of each work as soon as it has one.
+/// Adds the outcome of each work as soon as it has one. A work has its UID if that is known.
 pub(super) async fn reach_all<W: Spec>(
     client: &Client<W>,
-    names: &[String],
+    works: BTreeMap<String, Option<u64>>,
     condition: Condition,
     outcomes: &mut Vec<Outcome>,
 ) -> Result {
-    let bar = progress("waiting", names.len());
-    let holds = |work: &Work<W>| {
-        bar.set_message(printable(&format!("{} {}", work.name, state_of(work))));
-        condition.ends_wait(work)
-    };
-    let waits =
-        stream::iter(names).map(|name| async move { (name, client.until(name, holds).await) });
-    let mut waits = waits.buffer_unordered(CONCURRENT_WAITS);
+    let names = Vec::from_iter(works.keys().cloned());
+    let waiting = RefCell::new(Waiting {
+        bar: progress("waiting", works.len()),
+        works,
+        condition,
+        outcomes,
+    });
+    if names.len() > MAX_SINGLE_WAITS {
+        return follow_all(client, &names, &waiting).await;
+    }
 
-    while let Some((name, result)) = waits.next().await {
-        let (state, exit_code) = match result {
-            Ok(work) => (state_of(&work), condition.exit_code(&work)),
-            Err(error)
-                if *error.kind() == ErrorKind::NotFound && condition == Condition::Deleted =>
-            {
-                ("deleted".to_owned(), 0)
-            }
-            Err(error) => return Err(error.into()),
+    let waiting = &waiting;
+    let waits = names.iter().map(|name| async move {
+        match client
+            .until(name, |work| waiting.borrow_mut().see(work))
+            .await
+        {
+            Ok(_) => Ok(()),
+            Err(error) if *error.kind() == ErrorKind::NotFound => waiting.borrow_mut().miss(name),
+            Err(error) => Err(error.into()),
+        }
+    });
+    try_join_all(waits).await.map(drop)
+}
+
+async fn follow_all<W: Spec>(
+    client: &Client<W>,
+    names: &[String],
+    waiting: &RefCell<Waiting<'_>>,
+) -> Result {
+    let works = client.watch();
+    // It starts before the first list, so that it has the last state of work that then expires.
+    let mut changes = works.subscribe();
+    while !waiting.borrow().works.is_empty() {
+        let change = luthier_env::select! {
+            error = works.ended() => return Err(error.into()),
+            change = changes.next() => change,
         };
-        outcomes.push(Outcome {
-            name: name.clone(),
+        let mut waiting = waiting.borrow_mut();
+        match change {
+            Some(Delta::Upsert { new, .. }) => drop(waiting.see(&new)),
+            Some(Delta::Delete(old)) => waiting.miss(&old.name)?,
+            Some(Delta::Synced) => {
+                let mut unseen = names.iter().filter(|it| works.get(it).is_none());
+                unseen.try_for_each(|name| waiting.miss(name))?;
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The state of the waits of one command.
+struct Waiting<'a> {
+    /// The works without an outcome, each with its UID once that is known.
+    works: BTreeMap<String, Option<u64>>,
+    condition: Condition,
+    outcomes: &'a mut Vec<Outcome>,
+    bar: ProgressBar,
+}
+
+impl Waiting<'_> {
+    /// Returns whether the wait for `work` is over.
+    fn see<W>(&mut self, work: &Work<W>) -> bool {
+        let Some(uid) = self.works.get_mut(&work.name) else {
+            return true;
+        };
+        // A loop may have used the name again.
+        if *uid.get_or_insert(work.uid) != work.uid && self.condition == Condition::Deleted {
+            self.conclude(&work.name, "deleted".to_owned(), 0);
+            return true;
+        }
+
+        let state = state_of(work);
+        self.bar
+            .set_message(printable(&format!("{} {state}", work.name)));
+        let is_over = self.condition.ends_wait(work);
+        if is_over {
+            self.conclude(&work.name, state, self.condition.exit_code(work));
+        }
+        is_over
+    }
+
+    /// Notes that there is no work of this name.
+    fn miss(&mut self, name: &str) -> Result {
+        if !self.works.contains_key(name) {
+            return Ok(());
+        }
+        if self.condition != Condition::Deleted {
+            return Err(Failure::NoSuchWork(name.to_owned()).into());
+        }
+        self.conclude(name, "deleted".to_owned(), 0);
+        Ok(())
+    }
+
+    fn conclude(&mut self, name: &str, state: String, exit_code: u8) {
+        self.works.remove(name);
+        self.bar.inc(1);
+        self.outcomes.push(Outcome {
+            name: name.to_owned(),
             state,
             exit_code,
         });
-        bar.inc(1);
     }
-    Ok(())
 }
 
 impl Condition {

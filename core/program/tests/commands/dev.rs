@@ -99,6 +99,39 @@ fn exit_code_is_that_of_the_run_the_timeout_or_the_error() {
 }
 
 #[test]
+fn wait_for_many_works_names_only_the_unfinished_and_a_refusal_spares_the_others() {
+    let sandbox = Sandbox::new();
+    let _dev = sandbox.dev("--cpu-millis 10000 --memory-mib 10000");
+    let quick =
+        (0..40).map(|number| format!("---\nname: quick-{number}\nspec: {{command: ['true']}}\n"));
+    let large = format!(
+        "---\nkind: leagues\nname: large\nspec: {{maps: [{}]}}\n",
+        "x".repeat(2 << 20)
+    );
+    sandbox.write(
+        "games.yaml",
+        format!("{LASTING}{large}{}", String::from_iter(quick)),
+    );
+    assert_has(
+        &sandbox.fails(1, "arena apply games.yaml"),
+        "leagues/large: ",
+    );
+
+    assert_eq!(
+        sandbox.sh("arena wait quick-{0..39} | grep -c succeeded"),
+        "40\n"
+    );
+    let late = sandbox.fails(124, "arena wait lasting quick-{0..39} --timeout 3s");
+    assert_has(&late, "lasting running");
+    assert_has(
+        &sandbox.fails(1, "arena wait typo quick-{0..39}"),
+        "no work \"typo\"",
+    );
+    sandbox.sh("arena delete lasting quick-{0..39} --wait");
+    assert_eq!(sandbox.sh("arena list --json"), "[]\n");
+}
+
+#[test]
 fn control_characters_stay_visible_in_tables_json_and_errors() {
     let sandbox = Sandbox::new();
     let _dev = sandbox.dev("");

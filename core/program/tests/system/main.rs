@@ -1,5 +1,9 @@
-//! The status page, in headless Chromium.
+//! The HTTP API with curl, and the status page in headless Chromium.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod curl;
 mod fleet;
 mod page;
+#[allow(dead_code, reason = "the tests of the commands use the rest")]
+#[path = "../commands/sandbox.rs"]
+mod sandbox;
