@@ -44,6 +44,9 @@ pub(crate) fn decode<T: DeserializeOwned>(value: &Value) -> Result<T, Mistake> {
             Segment::Unknown => None,
         });
         let mut message = error.inner().to_string();
+        if value.is_null() {
+            message.insert_str(0, "the value is missing: ");
+        }
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
         Mistake {
             path: steps.collect(),

@@ -387,7 +387,8 @@ impl<W: Spec> Client<W> {
         self.call(Request::Leader).await
     }
 
-    /// Returns the [metrics](super::Server::metrics) of the server that responds.
+    /// Returns the [metrics](super::Server::metrics) of the server that responds, which needs no
+    /// majority for that.
     ///
     /// # Errors
     /// [`Invalid`](ErrorKind::Invalid) from a server of a release without this call.

@@ -230,7 +230,11 @@ fn bookmark(cursor: Cursor) -> Result<Vec<u8>, ApiError> {
     })
 }
 
-fn last_line(error: ApiError) -> Vec<u8> {
+fn last_line(mut error: ApiError) -> Vec<u8> {
+    // The first page has shown that the token allows the watch, so it must have ended.
+    if error.status == StatusCode::FORBIDDEN {
+        error.status = StatusCode::UNAUTHORIZED;
+    }
     let event = Event {
         error: Some(error.into()),
         ..bare(EventKind::Error)

@@ -27,6 +27,8 @@ pub(super) enum Failure {
         known: Vec<String>,
     },
     NoSuchWork(String),
+    /// These files are not a certificate and its key.
+    Certificate(String, luthier_pki::Error),
     /// The input of `apply` has this many mistakes.
     Mistakes(usize),
     /// The servers have refused this many items of `apply`.
@@ -66,6 +68,7 @@ impl fmt::Display for Failure {
                 write!(f, "there is no {what} {name:?}; the {what}s are {known:?}")
             }
             Self::NoSuchWork(name) => write!(f, "there is no work {name:?}"),
+            Self::Certificate(files, _) => write!(f, "cannot serve TLS with {files}"),
             Self::Mistakes(1) => f.write_str("the input has a mistake, so nothing was applied"),
             Self::Mistakes(count) => {
                 write!(f, "the input has {count} mistakes, so nothing was applied")
@@ -97,6 +100,7 @@ impl Error for Failure {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match self {
             Self::File(_, _, cause) | Self::Stream(cause) => Some(cause),
+            Self::Certificate(_, cause) => Some(cause),
             Self::NeedsServerToken(cause) => Some(&**cause),
             _ => None,
         }

@@ -85,7 +85,23 @@ impl<'a, W: DeserializeOwned> Manifest<'a, W> {
     fn add(&mut self, file: &str, document: &Document, place: &[Step], item: &Value) {
         if let Err(mistake) = self.try_add(file, item) {
             let line = || document.line_of(&[place, &mistake.path].concat());
-            self.refuse(|| format!("{file}:{}: {mistake}", line()));
+            let hint = self.hint(item, &mistake.path).unwrap_or_default();
+            self.refuse(|| format!("{file}:{}: {mistake}{hint}", line()));
+        }
+    }
+
+    /// Returns the likely cause of a mistake at `path` that its own message does not show.
+    fn hint(&self, item: &Value, path: &[Step]) -> Option<String> {
+        let fits = |kind: &&Kind| item["kind"].is_null() && (kind.check)(&item["spec"]).is_ok();
+        match path.first()? {
+            Step::Field(field) if field == "name" && !item["name"].is_string() => {
+                Some("; put it in quotes".to_owned())
+            }
+            Step::Field(field) if field == "spec" => {
+                let kind = self.kinds.iter().find(fits)?;
+                Some(format!("; it would fit with `kind: {}`", kind.plural))
+            }
+            _ => None,
         }
     }
 

@@ -218,8 +218,9 @@ impl Options {
 
         guests.names.clone_from(&self.tls_san);
         if let Some((chain, key)) = self.tls_cert.clone().zip(self.tls_key.clone()) {
+            let files = format!("{} and {}", chain.display(), key.display());
             let identity = ServerIdentity::renewed(env, move || read_credentials(&chain, &key));
-            guests.identity = Some(identity?);
+            guests.identity = Some(identity.map_err(|cause| Failure::Certificate(files, cause))?);
         }
         Ok(kit::with_guests(builder, guests))
     }

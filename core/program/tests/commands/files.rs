@@ -89,3 +89,18 @@ fn large_file_from_windows_is_applied_whole_although_stdout_is_closed() {
     assert_eq!(sandbox.sh("arena list | grep -c ^g"), "520\n");
     assert_eq!(sandbox.sh("arena list leagues | grep -c ^l"), "101\n");
 }
+
+#[test]
+fn mistake_that_yaml_or_a_missing_kind_has_caused_gets_a_hint() {
+    let sandbox = Sandbox::new();
+    let _dev = sandbox.dev("");
+    sandbox.write(
+        "a.yaml",
+        "- {name: y, spec: {command: [x]}}\n- {name: b, spec: {maps: []}}",
+    );
+
+    let refusal = sandbox.fails(1, "arena apply a.yaml");
+
+    assert_has(&refusal, "; put it in quotes");
+    assert_has(&refusal, "; it would fit with `kind: leagues`");
+}

@@ -102,3 +102,21 @@ fn hold_loss_and_return_of_an_agent_count_once() {
         }
     });
 }
+
+#[test]
+fn server_without_a_majority_still_serves_its_metrics() {
+    site::on_site(async |site| {
+        let _first = site.found().await;
+        drop(site.joining(2, 1).start().await.unwrap());
+        site.sleep(MINUTE).await;
+
+        assert!(site.client().list().await.is_err());
+        assert!(
+            site.client()
+                .metrics()
+                .await
+                .unwrap()
+                .contains("luthier_fleet_leader 0")
+        );
+    });
+}

@@ -128,7 +128,7 @@ async fn watch_begins_with_the_tenants_items_and_ends_with_its_token() {
                 is_revoked = true;
             }
             if event["type"] == "ERROR" {
-                assert!(is_revoked && event["error"]["status"] == 403, "{event}");
+                assert!(is_revoked && event["error"]["status"] == 401, "{event}");
                 break;
             }
         }

@@ -19,6 +19,7 @@ use std::{pin::pin, time::Duration};
 
 /// The time for which a request that waits for a change counts as being handled.
 const HELD_TURN: Duration = Duration::from_millis(5);
+const QUORUM_WAIT: Duration = Duration::from_secs(1);
 
 impl Gate {
     /// Handles a request for a stream.
@@ -216,8 +217,15 @@ impl Gate {
     }
 
     async fn handle(&self, session: &Session, scope: &Scope, request: &Request) -> Result<Json> {
-        let caller = self.authority.authenticate(session).await;
-        let caller = match caller.map_err(Error::membership)? {
+        let caller = match request {
+            Request::Metrics => self.caller_without_quorum(session).await,
+            _ => self
+                .authority
+                .authenticate(session)
+                .await
+                .map_err(Error::membership),
+        };
+        let caller = match caller? {
             // `authorize` has refused all but its reads.
             Caller::Token(Role::Reader) => Caller::Token(Role::Client),
             caller => caller,
@@ -231,5 +239,23 @@ impl Gate {
                 .map_err(Error::membership)?;
         }
         Ok(response)
+    }
+
+    /// Returns the caller, unless this server knows that its token has ended. The metrics are needed
+    /// most while there is no quorum to confirm that.
+    async fn caller_without_quorum<'a>(&self, session: &'a Session) -> Result<Caller<'a>> {
+        let confirmation = async {
+            self.authority
+                .authenticate(session)
+                .await
+                .map_err(Error::membership)
+        };
+        let Some(role) = session.role() else {
+            return confirmation.await;
+        };
+        match self.env.timeout(QUORUM_WAIT, confirmation).await {
+            Ok(Err(error)) if *error.kind() != ErrorKind::Unavailable => Err(error),
+            _ => Ok(Caller::Token(role)),
+        }
     }
 }
