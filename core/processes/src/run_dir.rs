@@ -1,6 +1,6 @@
 //! The files through which the driver and a run's supervisor communicate.
 
-use crate::ProcessConfig;
+use crate::spec::{ProcessConfig, RESULT_VARIABLE};
 use luthier_env::{refuse_newer_format, replace_file, replace_file_unsynced};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -11,8 +11,6 @@ use std::{
 };
 use tokio::process::Command;
 
-/// The variable with the path of [`RunDir::result`].
-pub(crate) const RESULT_VARIABLE: &str = "JOB_RESULT";
 const CONFIG_HEADER: &str = "luthier-process 1\n";
 
 #[derive(Clone, Debug)]

@@ -1,8 +1,10 @@
 //! The description of a run's process.
 
-use crate::run_dir::RESULT_VARIABLE;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, io, time::Duration};
+
+/// The variable with the path of a run's result.
+pub(crate) const RESULT_VARIABLE: &str = "JOB_RESULT";
 
 const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(5);
 const MAX_STOP_GRACE: Duration = Duration::from_secs(86_400);

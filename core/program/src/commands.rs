@@ -2,6 +2,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
+//! | `program` | has the settings of a [`Program`] |
 //! | `server`, `agent`, `dev` | run machines |
 //! | `apply`, `manifest` | write what a file describes |
 //! | `items`, `wait`, `streams` | show, delete, await and enter work |
@@ -20,6 +21,7 @@ mod items;
 mod machines;
 mod manifest;
 mod output;
+mod program;
 mod server;
 mod signals;
 mod streams;
@@ -28,16 +30,16 @@ mod wait;
 
 pub use agent::Host;
 pub use failure::CommandError;
-pub use output::{Table, printable};
+pub use output::Table;
+pub use program::Program;
 pub use streams::attach;
-pub(crate) use {
+use {
     agent::{AgentHooks, Capacity},
     command::Command,
     failure::Result,
     server::ServerHooks,
 };
 
-use crate::Program;
 use command::Parts;
 use failure::Failure;
 use luthier_env::{error_chain, set_term_texts};
@@ -60,7 +62,7 @@ struct Completion {
     shell: clap_complete::Shell,
 }
 
-pub(crate) fn main<W: Spec + JsonSchema>(program: Program<W>) -> ExitCode {
+fn main<W: Spec + JsonSchema>(program: Program<W>) -> ExitCode {
     luthier_processes::run_if_asked();
     name_terms(program.site.name);
     run(program).unwrap_or_else(|error| {

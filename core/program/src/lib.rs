@@ -17,9 +17,9 @@
 mod api;
 mod api_error;
 mod commands;
+mod escapes;
 mod objects;
 mod page;
-mod program;
 mod reply;
 mod route;
 mod site;
@@ -27,6 +27,6 @@ mod strict;
 mod views;
 
 pub use api_error::ApiError;
-pub use commands::{CommandError, Host, Table, attach, printable};
-pub use program::Program;
+pub use commands::{CommandError, Host, Program, Table, attach};
+pub use escapes::printable;
 pub use route::Call;

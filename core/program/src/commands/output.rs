@@ -2,7 +2,10 @@
 //! characters may control the terminal.
 
 use super::failure::Result;
-use crate::site::MIN_COLUMN_CHARS;
+use crate::{
+    escapes::{is_hidden, printable},
+    site::MIN_COLUMN_CHARS,
+};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use std::{
@@ -84,29 +87,6 @@ impl Table {
         }
         stdout.flush()
     }
-}
-
-/// Returns `text` with each character that could control a terminal or reorder a line as a visible
-/// escape.
-///
-/// ```
-/// assert_eq!(luthier_program::printable("\x1b[2Jcafé\n"), r"\u{1b}[2Jcafé\n");
-/// ```
-pub fn printable(text: &str) -> String {
-    let mut visible = String::with_capacity(text.len());
-    for c in text.chars() {
-        if is_hidden(c) {
-            visible.extend(c.escape_default());
-        } else {
-            visible.push(c);
-        }
-    }
-    visible
-}
-
-/// Returns whether `c` is a control character, a separator of lines or a bidirectional override.
-fn is_hidden(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Writes one line to stdout. Unlike `println!`, it does not panic on a closed pipe.

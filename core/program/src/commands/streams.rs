@@ -4,9 +4,10 @@ use super::{
     command::Command,
     failure::{CommandError, Failure, Result},
     items::find_work,
-    output::{printable, progress},
+    output::progress,
     wait::as_exit_code,
 };
+use crate::escapes::printable;
 use luthier_containers::logs::LogOptions;
 use luthier_env::Env;
 use luthier_orchestrator::fleet::{Client, RunRequest, Spec, State};

@@ -3,8 +3,9 @@
 use super::{
     command::{Command, parse_duration},
     failure::{Failure, Result},
-    output::{note, printable, progress, say},
+    output::{note, progress, say},
 };
+use crate::escapes::printable;
 use futures::{StreamExt, future::try_join_all};
 use indicatif::ProgressBar;
 use luthier_core::{Cache, Delta};

@@ -1,6 +1,6 @@
 //! The pieces of markup that several views have.
 
-use crate::printable;
+use crate::escapes::printable;
 use maud::{Markup, Render, html};
 
 /// A text that a user or a run wrote. It keeps its lines and tabs, and is otherwise [`printable`],

@@ -1,8 +1,8 @@
 //! The settings of a program.
 
+use super::{AgentHooks, Capacity, Command, CommandError, Host, Result, ServerHooks};
 use crate::{
     api_error::ApiError,
-    commands::{self, AgentHooks, Capacity, Command, CommandError, Host, Result, ServerHooks},
     objects::Kind,
     route::{Call, Route},
     site::{Column, Site},
@@ -243,7 +243,7 @@ impl<W: Spec + JsonSchema> Program<W> {
     /// name this program's flags. If the driver for processes has started this process as a
     /// supervisor, it does only that job, so do nothing else before it.
     pub fn main(self) -> ExitCode {
-        commands::main(self)
+        super::main(self)
     }
 }
 
