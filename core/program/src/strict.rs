@@ -6,6 +6,8 @@ use std::fmt;
 
 /// The longest message. It can quote the input.
 const MAX_MESSAGE_BYTES: usize = 512;
+/// Above this, a float may be the rounded form of another integer.
+const MAX_EXACT_INTEGER: f64 = ((1_u64 << 53) - 1) as f64;
 
 /// A value that does not fit its type.
 #[derive(Debug, PartialEq)]
@@ -24,6 +26,28 @@ pub(crate) enum Step {
 /// Decodes `value`. serde hides the unknown fields of a flattened struct, and of an enum that is not
 /// externally tagged, so only `deny_unknown_fields` refuses those.
 pub(crate) fn decode<T: DeserializeOwned>(value: &Value) -> Result<T, Mistake> {
+    // For JSON Schema, 1.0 is an integer. For serde it is not.
+    decode_exactly(value).or_else(|_| decode_exactly(&with_integers(value)))
+}
+
+/// Returns `value` with each float that is exactly an integer as that integer.
+fn with_integers(value: &Value) -> Value {
+    let is_whole = |float: &f64| float.fract() == 0.0 && float.abs() <= MAX_EXACT_INTEGER;
+    match value {
+        Value::Array(elements) => elements.iter().map(with_integers).collect(),
+        Value::Object(fields) => {
+            let fields = fields.iter();
+            fields.map(|(name, it)| (name, with_integers(it))).collect()
+        }
+        Value::Number(number) if number.is_f64() => {
+            let whole = number.as_f64().filter(is_whole);
+            whole.map_or_else(|| value.clone(), |float| (float as i64).into())
+        }
+        other => other.clone(),
+    }
+}
+
+fn decode_exactly<T: DeserializeOwned>(value: &Value) -> Result<T, Mistake> {
     let mut unknown = None;
     let mut note = |path: serde_ignored::Path<'_>| {
         unknown.get_or_insert_with(|| steps_to(&path));
@@ -117,6 +141,13 @@ mod tests {
     #[derive(Debug, PartialEq, serde::Deserialize)]
     struct Port {
         number: u16,
+    }
+
+    #[test]
+    fn float_is_an_integer_only_if_it_is_exactly_one() {
+        assert_eq!(decode(&json!({"number": 80.0})), Ok(Port { number: 80 }));
+        assert!(decode::<Port>(&json!({"number": 80.5})).is_err());
+        assert!(decode::<u64>(&json!(1e17)).is_err());
     }
 
     #[test]

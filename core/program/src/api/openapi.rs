@@ -131,7 +131,7 @@ fn parameters<W>(route: &Route<W>) -> Vec<Value> {
     in_path.chain(in_query).chain(precondition).collect()
 }
 
-/// Returns the schema and the description of a parameter, unless it belongs to a watch.
+/// Returns the schema and the description of a parameter, unless it belongs to a watch or a WebSocket.
 fn query_parameter(name: &str) -> Option<(Value, &'static str)> {
     Some(match name {
         "limit" => (
@@ -149,10 +149,6 @@ fn query_parameter(name: &str) -> Option<(Value, &'static str)> {
         "tail" => (
             json!({"type": "integer", "minimum": 0, "maximum": u32::MAX}),
             "The number of the last lines to begin with.",
-        ),
-        "request" => (
-            json!({"type": "string"}),
-            "The JSON that the driver gets, such as `{\"exec\": {\"command\": [\"ls\"]}}`.",
         ),
         _ => return None,
     })

@@ -117,8 +117,9 @@ pub(super) fn routes<W: Spec + JsonSchema>() -> Vec<Route<W>> {
         Route::new(
             "GET /v1/works/{name}/stream",
             "open_stream",
-            "Opens a WebSocket to the driver of the work's latest run. Messages carry the bytes, and \
-             an empty one ends the input. The code 1000 closes the socket after all output.",
+            "Opens a WebSocket to the driver of the work's latest run, which gets the JSON in \
+             `?request=`. Messages carry the bytes, and an empty one ends the input. \
+             The code 1000 closes the socket after all output.",
             Output::WebSocket,
             stream,
         )
