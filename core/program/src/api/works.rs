@@ -15,7 +15,7 @@ use http::StatusCode;
 use luthier_containers::logs::LogOptions;
 use luthier_orchestrator::fleet::{
     self, Client, ErrorKind, Spec, Work,
-    kit::{Feed, Items, Reader},
+    kit::{Feed, Items, Reader, check_name},
 };
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
@@ -217,6 +217,7 @@ async fn logs<W: Spec>(request: Request<W>) -> Result<Reply, ApiError> {
 }
 
 async fn stream<W: Spec>(request: Request<W>) -> Result<Reply, ApiError> {
+    check_name(request.name())?;
     let asked = request.option::<Value>("request")?.unwrap_or_default();
     let handshake = websocket::Handshake::read(&request.headers)?;
     let stream = request.client().open(request.name(), asked).await?;

@@ -76,6 +76,7 @@ async fn request_that_a_route_would_misread_is_refused() {
         ("GET /v1/works?watch=true&since=0", 400),
         ("GET /v1/works?after=a", 400),
         ("GET /v1/works/Upper", 422),
+        ("GET /v1/works/Upper/stream", 422),
         ("GET /v1/works/a/stream", 426),
         ("PATCH /v1/works/a", 405),
         ("GET /v1/work", 404),
