@@ -141,7 +141,9 @@ async fn run(env: &Env, directory: &RunDir, config: &ProcessConfig) -> io::Resul
     let (reader, writer) = io::pipe()?;
     let output = Receiver::from_owned_fd(reader.into())?;
 
-    let (program, arguments) = (config.command.split_first()).ok_or(io::ErrorKind::InvalidInput)?;
+    let Some((program, arguments)) = config.command.split_first() else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
     let mut command = Command::new(program);
     directory.enter(&mut command, &config.env);
     command

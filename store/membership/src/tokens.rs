@@ -215,7 +215,8 @@ impl Tokens {
 
     pub(crate) async fn list(&self) -> Result<Vec<TokenRecord>> {
         let now = self.time()?.now;
-        let (_, stored) = (self.store.list(self.prefix.clone()).await).map_err(Error::store)?;
+        let listed = self.store.list(self.prefix.clone()).await;
+        let (_, stored) = listed.map_err(Error::store)?;
         let valid = stored.iter().filter_map(|kv| {
             let record = serde_json::from_slice::<Record>(&kv.value).ok()?;
             let (role, restriction) = record.rights.into_parts();

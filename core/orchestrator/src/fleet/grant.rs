@@ -33,7 +33,7 @@ const MAX_SCOPE_BYTES: usize = 30;
 ///
 /// # Guarantees
 /// - A token with a scope cannot list, watch, read, change or open anything outside it, and no
-///   error tells it of other work. It cannot read the agents, the servers or the metrics.
+///   error names other work. It cannot read the agents, the servers or the metrics.
 /// - Its work can only join a [service](super::Service) whose whole name is in the scope, and cannot
 ///   publish a port, since all agents share those.
 /// - Its work has the [policy](Spec::policy) that the servers' version of the type gives it.

@@ -164,7 +164,7 @@ pub(super) enum Request {
     Tokens,
     /// Returns the server's address and the backup's name, or `None` after a wait for its end.
     BackUp {
-        /// A random number, by which a repeated request is told from a new one.
+        /// A random number that distinguishes a repeated request from a new one.
         nonce: u64,
     },
     /// Returns the ID of the work's latest run once its agent has answered. The connection then

@@ -1,7 +1,7 @@
 //! A run's stream over a WebSocket (RFC 6455).
 //!
 //! Messages carry the bytes. A WebSocket cannot close one direction, so an empty message ends the
-//! caller's input. The code of the close tells a complete output from a broken one.
+//! caller's input. The close code is 1000 only if the output is complete.
 
 use crate::{
     api_error::ApiError,

@@ -221,7 +221,7 @@ impl<W: Spec + JsonSchema> Program<W> {
 
     /// Leaves out built-in commands. [`main`](Self::main) fails if there is none of such a name.
     ///
-    /// This restricts nobody: the HTTP API still allows all that the caller's token does.
+    /// It removes no right: the HTTP API still allows all that the caller's token does.
     pub fn without_commands(mut self, names: &[&'static str]) -> Self {
         self.omitted.extend(names);
         self

@@ -1,4 +1,4 @@
-//! The commands `logs` and `exec`, for a driver that serves [`RunRequest`].
+//! The commands `logs` and `exec`, for a driver that serves a `RunRequest`.
 
 use super::{
     command::Command,
@@ -10,7 +10,7 @@ use super::{
 use crate::escapes::printable;
 use luthier_containers::logs::LogOptions;
 use luthier_env::Env;
-use luthier_orchestrator::fleet::{Client, RunRequest, Spec, State};
+use luthier_orchestrator::fleet::{Client, Spec, State};
 use luthier_runtime::{Output, Session};
 use std::{
     io::{self, Write},
@@ -73,9 +73,7 @@ async fn logs<W: Spec>(client: &Client<W>, options: Logs) -> Result {
     let selection = LogOptions::default()
         .with_follow(options.follow)
         .with_tail(options.tail);
-    let mut log = client
-        .open(name, RunRequest::Logs(selection).into())
-        .await?;
+    let mut log = client.logs(name, selection).await?;
     let mut buffer = vec![0; BUFFER_BYTES];
     while let length @ 1.. = log.read(&mut buffer).await.map_err(Failure::Stream)? {
         pass_on(io::stdout(), &buffer[..length])?;
@@ -84,13 +82,8 @@ async fn logs<W: Spec>(client: &Client<W>, options: Logs) -> Result {
 }
 
 async fn exec<W: Spec>(client: &Client<W>, options: Exec) -> Result<ExitCode> {
-    let request = RunRequest::Exec(options.command);
-    let stream = client.open(&options.name, request.into()).await?;
-    attach(
-        client.env(),
-        stream.into_session(client.env(), &options.name),
-    )
-    .await
+    let session = client.exec(&options.name, &options.command).await?;
+    attach(client.env(), session).await
 }
 
 /// Connects a command in a run to this process's standard streams, as `exec` does, and returns the

@@ -19,7 +19,7 @@ impl<W: Spec> Client<W> {
     /// Does as [`Server::issue_token`](crate::fleet::Server::issue_token). It needs a client that
     /// was made with the [server token](Role::Server), as do the calls below.
     ///
-    /// After a lost response, a further token that nobody knows may be listed until it expires.
+    /// After a lost response, an unused extra token may be listed until it expires.
     pub async fn issue_token(&self, role: Role, ttl: Duration) -> Result<String> {
         let grant = None;
         self.call(Request::IssueToken { role, grant, ttl }).await

@@ -37,11 +37,7 @@ impl Gate {
 
     async fn open_leg(&self, session: &Session, seat: &Seat, mut request: Request) -> Result<Leg> {
         self.authorize(session, seat, &mut request)?;
-        let caller = self
-            .authority
-            .authenticate(session)
-            .await
-            .map_err(Error::membership)?;
+        let caller = self.caller(session).await?;
 
         let client_seat = match seat {
             Seat::Client(share, _) => Some(share.stream()?),
@@ -219,11 +215,7 @@ impl Gate {
     async fn handle(&self, session: &Session, scope: &Scope, request: &Request) -> Result<Json> {
         let caller = match request {
             Request::Metrics => self.caller_without_quorum(session).await,
-            _ => self
-                .authority
-                .authenticate(session)
-                .await
-                .map_err(Error::membership),
+            _ => self.caller(session).await,
         };
         let caller = match caller? {
             // `authorize` has refused all but its reads.
@@ -233,23 +225,20 @@ impl Gate {
         let response = self.handler.handle(&caller, scope, request).await?;
         if request.is_held() {
             // The token may have been revoked during the wait.
-            self.authority
-                .authenticate(session)
-                .await
-                .map_err(Error::membership)?;
+            self.caller(session).await?;
         }
         Ok(response)
+    }
+
+    async fn caller<'a>(&self, session: &'a Session) -> Result<Caller<'a>> {
+        let caller = self.authority.authenticate(session).await;
+        caller.map_err(Error::membership)
     }
 
     /// Returns the caller, unless this server knows that its token has ended. The metrics are needed
     /// most while there is no quorum to confirm that.
     async fn caller_without_quorum<'a>(&self, session: &'a Session) -> Result<Caller<'a>> {
-        let confirmation = async {
-            self.authority
-                .authenticate(session)
-                .await
-                .map_err(Error::membership)
-        };
+        let confirmation = self.caller(session);
         let Some(role) = session.role() else {
             return confirmation.await;
         };
