@@ -144,6 +144,9 @@
 //! | give each team its own work | [`Grant`], [`Server::issue_token_with`] | |
 //! | choose where a work runs | [`Spec::describe`], [`NodeSelector`], [`Agent::with_label`] | |
 //! | restart a work, or give it a deadline | [`Spec::policy`], [`Policy`] | |
+//! | keep a work with its disk | [`Policy::with_kept_place`], [`Driver::start_run`], [`Driver::release`] | |
+//! | replace a single writer safely | [`Policy::with_lease`], [`Work::fence`] | |
+//! | run works together, or share machines by weight | [`Policy::with_gang`], [`WorkQueue`] | |
 //! | change or delete work | [`Client::update`], [`Client::delete`] | |
 //! | follow all work | [`Client::watch`], then [`Cache::list`], or [`Cache::subscribe`] for a `futures` stream of [`Delta`] | |
 //! | pass logs or commands through to a run | [`Driver::open`], [`Client::open`] | |
@@ -173,9 +176,9 @@ pub use luthier_env::{Env, Task, error_chain};
 #[doc(inline)]
 pub use luthier_orchestrator::fleet::{
     Agent, AgentStatus, Availability, Backup, Backups, Capability, Client, Driver, DriverError,
-    Error, ErrorKind, Exit, Grant, Loss, Machine, MachineHealth, MachineReason, MachineState,
-    Policy, Restart, Result, Role, RunRequest, Server, ServerBuilder, ServerStatus, Spec, State,
-    Stream, TokenStatus, Watch, Work,
+    Error, ErrorKind, Exit, GangMember, Grant, Loss, Machine, MachineHealth, MachineReason,
+    MachineState, Policy, Restart, Result, Role, Run, RunLease, RunRequest, Server, ServerBuilder,
+    ServerStatus, Spec, State, Stream, TokenStatus, Watch, Work, WorkQueue,
 };
 #[doc(inline)]
 pub use luthier_orchestrator::{Mirror, MirrorBuilder, Record};

@@ -59,6 +59,7 @@ mod sync;
 mod tasks;
 mod text;
 mod time_slice;
+mod uptime;
 
 pub use backoff::Backoff;
 pub use cancel::Cancel;
@@ -91,6 +92,7 @@ pub use {
     sync::lock,
     text::hex,
     time_slice::TimeSlice,
+    uptime::uptime,
 };
 
 // A module, because rustdoc would copy all of a re-exported tokio into the facade's pages.

@@ -3,7 +3,7 @@
 //! | Part | Job |
 //! |---|---|
 //! | [`Spec`] | describes your work to the scheduler |
-//! | [`Policy`] | sets its restarts, its deadline and its expiry |
+//! | [`Policy`] | sets its restarts, deadline and expiry, and gives it a kept place, a lease, a gang or a queue |
 //! | [`Server`] | stores the work on Raft or a [store of yours](ServerBuilder::with_store), binds it to agents, and runs [your loops](ServerBuilder::with_loop) |
 //! | [`Agent`] | joins by token, and runs its work through a [`Driver`] |
 //! | [`Containers`] | is the driver for any container runtime and network plugin |
@@ -26,11 +26,12 @@
 //!   its agent has confirmed that [`Driver::stop`] has returned, also after an exit. So
 //!   [`Work::runs`] counts every repetition, and [`Work::unconfirmed`] names every agent that has
 //!   yet to stop a run.
-//! - Two runs of [exclusive](Spec::is_exclusive) work never overlap. This relies on no clock.
+//! - Two runs of [exclusive](Spec::is_exclusive) work never overlap. This relies on no clock,
+//!   unless the work has a [lease](Policy::with_lease).
 //! - Work keeps running while its agent restarts, and while no server is reachable. No run moves
 //!   while most agents are silent, and an agent that returns keeps those that nobody has replaced.
-//! - A run takes its room until it is stopped. Waiting work is tried by priority and then by
-//!   age, under any leader.
+//! - A run takes its room until it is stopped. Waiting work is tried by priority, then by
+//!   the share of its [queue](WorkQueue), and then by age, under any leader.
 //! - An agent on which different works fail gets only [trials](AgentStatus::health) until one passes.
 //!   At most a third of the agents, or one of two, is restrained for that.
 //! - A recorded exit is final. Of the updates that name one revision of a work, at most one succeeds.
@@ -40,7 +41,8 @@
 //!   [`Loss`] is accepted.
 //!
 //! # Caveats
-//! - An [update](Client::update) that changes requests or constraints always takes a new run.
+//! - An [update](Client::update) that changes requests or constraints takes a new run, unless
+//!   the work has a [kept place](Policy::with_kept_place).
 //! - While a server of the release without policies is a member, even a stopped one, updates and new
 //!   work with a policy are refused. An agent that returns then keeps a run that was given up only
 //!   if it is of a later release and has not restarted. Such a server re-encodes the specs it writes.
@@ -63,6 +65,7 @@
 //! | `agents` | the leader finds most agents silent | advisory |
 //! | `run` | a run cannot be started, updated, stopped or reported | advisory |
 //! | `deadlines` | an agent cannot save the deadlines of its runs | advisory |
+//! | `leases` | an agent cannot renew the leases of its runs | advisory |
 //! | `network` | an agent cannot start or follow the fleet's network | unready |
 //! | `logs`, `probe` | [`Containers`] cannot rotate or list logs, or cannot run a probe | advisory |
 //! | `watch` | a [`Watch`] reaches no server, or has ended | unhealthy |
@@ -98,6 +101,7 @@
 //! | A client's call | 30 s | It fails as unavailable |
 //! | Agents; work bound to one; its labels and extended resources | 16,384; 1,024; 64 | It is refused |
 //! | Work without an agent | None, or [`ServerBuilder::with_backlog_limit`] | `create` waits, and fails as unavailable |
+//! | Members of a gang; their specs | 64; 512 KiB divided by their number | The work is refused |
 //! | Updates that a work remembers; unanswered ones that a client does | 16; 256 | Repeating an older one fails |
 //! | A run's addresses; its message | 16; 1 KiB | The rest is dropped |
 //! | A run's [detail](Driver::detail) | 16 KiB of JSON, 32 levels | It is null, and the message says why |
@@ -124,11 +128,14 @@ mod error;
 mod grant;
 #[doc(hidden)]
 pub mod kit;
+mod lease;
 mod machine;
 mod names;
 mod network;
 mod policy;
 mod protocol;
+mod queue;
+mod run;
 mod server;
 mod service;
 #[cfg(feature = "simulated")]
@@ -152,6 +159,7 @@ pub use containers::{ContainerSpec, Containers, LogSettings, RunRequest};
 pub use driver::{Driver, DriverError};
 pub use error::{Error, ErrorKind, Result};
 pub use grant::{Capability, Grant, TokenStatus};
+pub use lease::RunLease;
 pub use luthier_membership::{
     Backup, Backups, Loss, MachineHealth, MachineReason, MachineState, Role,
 };
@@ -159,6 +167,8 @@ pub use machine::Machine;
 pub use network::NetworkSettings;
 pub use policy::{Policy, Restart};
 pub use protocol::{Availability, ServerStatus};
+pub use queue::WorkQueue;
+pub use run::{GangMember, Run};
 pub use server::{Server, ServerBuilder};
 pub use service::Service;
 #[cfg(feature = "simulated")]

@@ -5,19 +5,26 @@ mod affinity;
 pub(crate) mod audit;
 mod backlog;
 mod changes;
+mod demand;
 mod fault;
 mod message;
 mod notes;
 mod overtaking;
 mod planner;
+mod queues;
 mod rooms;
 #[cfg(test)]
 mod tests;
 
-#[cfg(feature = "fleet")]
-pub(crate) use affinity::HOSTNAME;
+pub(crate) use demand::{Demand, GangDemand, SeatGang, Supervisor};
 pub(crate) use fault::Fault;
 pub(crate) use planner::Restraint;
+#[cfg(feature = "fleet")]
+pub(crate) use {
+    affinity::{EARLIER_RELEASE, HOSTNAME},
+    queues::{QueueRule, QueueRules},
+    rooms::cover,
+};
 
 use super::{Mirror, Record};
 use async_trait::async_trait;
@@ -31,7 +38,7 @@ use luthier_core::{
     Cache, ControlLoop, CounterFamily, Ctx, Delta, MemoryCache, MetricRecorder, Next, Sources,
 };
 use luthier_env::{Check, Env, Impact, MonotonicTime, TimeSlice, error_chain, lock};
-use luthier_sched::{NodeInfo, PodInfo, Resources, Scheduler};
+use luthier_sched::{NodeInfo, PodInfo, Scheduler};
 use luthier_store::{
     Compare, CompareOp, CompareTarget, Error, ErrorKind, KeyRange, Result, Revision, Txn,
 };
@@ -85,26 +92,14 @@ pub trait Host: Send + Sync + 'static {
     fn describe(&self, node: NodeInfo) -> NodeInfo;
 }
 
-/// The facts about a workload on which the planner decides.
-pub(crate) struct Demand {
-    /// Its description, or the reason why there is none.
-    pub(crate) pod: std::result::Result<PodInfo, Fault>,
-    /// The room that it takes if there is no description.
-    pub(crate) last_requests: Option<Resources>,
-    /// The hosts on which an earlier run still takes room.
-    pub(crate) stopping_on: Vec<String>,
-    /// Those of them that have failed to stop it.
-    pub(crate) stuck_on: Vec<String>,
-    /// Those of them on which the run has another description than `pod`.
-    pub(crate) stopping_as: Vec<(String, PodInfo)>,
-    /// The hosts that could not start it. With any, it moves as soon as another has room.
-    pub(crate) avoided: Vec<String>,
-    /// The host on which its last run has failed. Any other with room is preferred.
-    pub(crate) last_failed_on: Option<String>,
+/// The settings of a supervised loop.
+#[cfg(feature = "fleet")]
+#[derive(Clone)]
+pub(crate) struct Rules {
+    /// The age from which a workload may reserve room.
+    pub(crate) overtaking_limit: Duration,
+    pub(crate) queues: QueueRules,
 }
-
-/// Returns the demand of the workload of a name, or `None` if it neither takes nor needs room.
-pub(crate) type Supervisor<W> = fn(&W, &str) -> Option<Demand>;
 
 /// A [`ControlLoop`] that binds workloads to hosts with a [`Scheduler`].
 ///
@@ -252,14 +247,20 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
     }
 
     /// Schedules workloads whose runs are tracked until they have stopped. A preemptor is then bound
-    /// only after its victims have, and the caller unbinds the workloads of missing hosts. A
-    /// workload that is older than `overtaking_limit` may reserve room.
+    /// only after its victims have, and the caller unbinds the workloads of missing hosts.
     #[cfg(feature = "fleet")]
-    pub(crate) fn supervised(self, supervisor: Supervisor<W>, overtaking_limit: Duration) -> Self {
+    pub(crate) fn supervised(
+        self,
+        supervisor: Supervisor<W>,
+        seat: SeatGang<W>,
+        rules: Rules,
+    ) -> Self {
         {
             let mut state = lock(&self.state);
             state.planner.supervisor = Some(supervisor);
-            state.planner.overtaking.limit = overtaking_limit;
+            state.planner.seat_gang = seat;
+            state.planner.overtaking.limit = rules.overtaking_limit;
+            state.planner.set_queues(rules.queues);
             state.lacks_notes = true;
         }
         self
@@ -433,6 +434,8 @@ fn log<W: Workload>(write: &Write<W>, metrics: &MetricRecorder) {
                 tracing::info!(workload, host, "bound to the scheduler's choice");
                 "bound"
             }
+            // Its message has changed, or it has got the room for an update.
+            (Some(from), Some(host)) if from == host => continue,
             (Some(from), Some(host)) => {
                 tracing::info!(workload, from, host, "moved after failed starts");
                 "moved"

@@ -4,6 +4,7 @@ mod assigned;
 mod confined;
 mod deadlines;
 mod identity;
+mod leases;
 #[cfg(feature = "network")]
 mod network;
 mod reporter;
@@ -12,6 +13,7 @@ mod state_file;
 mod streams;
 mod supervisor;
 mod sweep;
+mod turn;
 mod versions;
 
 #[cfg(test)]
@@ -129,7 +131,9 @@ impl<W: Spec> Agent<W> {
             self.start_timeout,
             deadlines::Deadlines::open(&self.machine.env, self.machine.disk("agent")?),
             versions::Versions::open(&self.machine.env, self.machine.disk("agent")?),
+            leases::Leases::open(&self.machine)?,
         );
+        let renewals = runs.renew_leases(connection.sibling(), identity.process);
 
         #[cfg(feature = "network")]
         let process = identity.process;
@@ -155,6 +159,8 @@ impl<W: Spec> Agent<W> {
             never = network => match never {},
             never = supervise => match never {},
             never = runs.enforce_deadlines() => match never {},
+            never = runs.enforce_leases() => match never {},
+            never = renewals => match never {},
             never = runs.reporter.send_all() => match never {},
             error = self.send_heartbeats(&connection, &runs, &mut identity) => error,
         };

@@ -360,7 +360,8 @@ impl<W: Spec> Client<W> {
     ///
     /// # Caveats
     /// The agent's runs count as stopped from now on, so turn its machine off first if they are
-    /// [exclusive](Spec::is_exclusive). A live agent stops them when it learns of its removal.
+    /// [exclusive](Spec::is_exclusive). A live agent stops them when it learns of its removal. Its
+    /// [kept places](super::Policy::with_kept_place) end without being released, so their disks stay.
     pub async fn remove_agent(&self, name: &str) -> Result<()> {
         let name = checked(name)?;
         self.call(Request::RemoveAgent { name }).await
@@ -464,6 +465,8 @@ fn decode<W: Spec>(work: Work<Json>) -> Result<Work<W>> {
         detail: work.detail,
         runs: work.runs,
         run_number: work.run_number,
+        fence: work.fence,
+        place: work.place,
         unconfirmed: work.unconfirmed,
         is_deleting: work.is_deleting,
         is_outdated: work.is_outdated,

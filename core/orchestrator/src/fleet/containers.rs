@@ -14,6 +14,7 @@ pub use streams::RunRequest;
 
 use super::{
     driver::{Driver, DriverError},
+    run::Run,
     stream::Stream,
     work::State,
 };
@@ -307,6 +308,16 @@ impl<W: ContainerSpec> Driver<W> for Containers {
         self.start_probes(id, sandbox, container, probes).await?;
         lock(&self.started).insert(id.to_owned(), addresses);
         Ok(())
+    }
+
+    /// Refuses a run with a lease, because a container would not end with it after the agent's death.
+    async fn start_run(&self, run: &Run, spec: &W) -> Result<(), DriverError> {
+        if run.lease().is_some() {
+            let why = "a container outlives its agent, and would outlast its lease; wrap this \
+                       driver in one whose start_run makes the run watch Run::lease, and calls start";
+            return Err(why.into());
+        }
+        self.start(run.id(), spec).await
     }
 
     async fn stop(&self, id: &str) -> Result<(), DriverError> {

@@ -1,6 +1,6 @@
 //! The interface between an agent and what runs its work.
 
-use super::{stream::Stream, work::State};
+use super::{run::Run, stream::Stream, work::State};
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use serde_json::Value;
@@ -38,8 +38,30 @@ pub trait Driver<W>: Send + Sync + 'static {
     /// again that is alive or has exited. An error becomes the work's message.
     async fn start(&self, id: &str, spec: &W) -> Result<(), DriverError>;
 
-    /// Ends the run `id`, removes all that `start` made of it, and only then returns. It must
-    /// succeed if there is no such run. Until it has succeeded, the run keeps its room, the name of
+    /// Starts a run with its fence, place, lease and peers, under the rules of
+    /// [`start`](Self::start). The agent calls only this method, and by default it calls that one.
+    ///
+    /// A driver that wraps another must pass on this call and [`release`](Self::release).
+    async fn start_run(&self, run: &Run, spec: &W) -> Result<(), DriverError>
+    where
+        W: Sync,
+    {
+        self.start(run.id(), spec).await
+    }
+
+    /// Deletes all that belongs to the kept place with this [ID](Run::place), such as its disk. It
+    /// must succeed if there is nothing. By default it does nothing.
+    ///
+    /// It is called after the place's last run has stopped, and only once the servers have stored
+    /// the work's deletion or relocation. Until it has succeeded, the place keeps its room and the
+    /// name of its work. An error becomes the work's message, and the call is repeated.
+    async fn release(&self, place: &str) -> Result<(), DriverError> {
+        let _ = place;
+        Ok(())
+    }
+
+    /// Ends the run `id`, removes all that `start` made of it apart from its kept place, and only
+    /// then returns. It must succeed if there is no such run. Until it has succeeded, the run keeps its room, the name of
     /// its work and its exclusivity, also after an exit.
     async fn stop(&self, id: &str) -> Result<(), DriverError>;
 
@@ -51,8 +73,9 @@ pub trait Driver<W>: Send + Sync + 'static {
     /// running. Returns `true` once the run follows it. After `false`, which is the default, the
     /// agent stops the run and starts a new one.
     ///
-    /// The spec has the same requests and constraints as before. Specs in between may be skipped,
-    /// and one may come twice, also to the driver of a later agent process. The call must not start
+    /// The spec has the same requests and constraints as before, unless the work has a
+    /// [kept place](super::Policy::with_kept_place) on which the new ones fit. Specs in between may
+    /// be skipped, and one may come twice, also to the driver of a later agent process. The call must not start
     /// a run that has exited or is absent.
     ///
     /// An error becomes the work's message. The run then stays, and the call is repeated. It is

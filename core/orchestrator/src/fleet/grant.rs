@@ -37,6 +37,8 @@ const MAX_SCOPE_BYTES: usize = 30;
 /// - Its work can only join a [service](super::Service) whose whole name is in the scope, and cannot
 ///   publish a port, since all agents share those.
 /// - Its work has the [policy](Spec::policy) that the servers' version of the type gives it.
+/// - Its work is in the [queue](super::ServerBuilder::with_queue) that has the scope's name, or else
+///   in `default`. It cannot name another, or join a gang outside the scope.
 /// - Agents, drivers, loops and tokens without a scope see the whole name.
 ///
 /// # Caveats
@@ -202,7 +204,14 @@ impl Grant {
             ));
         }
 
-        let service = spec.service().filter(|_| self.scope.is_some())?;
+        let scope = self.scope()?;
+        if let Some(queue) = spec.policy().queue.filter(|queue| queue != scope) {
+            return Some(format!(
+                "a token with the scope {scope} cannot use the queue {queue}"
+            ));
+        }
+
+        let service = spec.service()?;
         let prefix = self.prefix();
         if !prefix.contains(&service.name) {
             return Some(format!(
@@ -211,6 +220,11 @@ impl Grant {
         }
         (!service.ports.is_empty()).then(|| "a token with a scope cannot publish ports".into())
     }
+}
+
+/// Returns the scope to which the work of this whole name belongs, if any.
+pub(super) fn scope_of(name: &str) -> Option<&str> {
+    name.split_once(SEPARATOR).map(|(scope, _)| scope)
 }
 
 impl fmt::Display for Capability {

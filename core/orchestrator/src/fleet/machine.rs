@@ -25,8 +25,8 @@ const BACKLOG_CONNECTIONS: u32 = 4096;
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(60));
 
 /// A server of version 1 counts the room of work with a policy as free, so it must not start on a
-/// store that may have some.
-const SERVER_FOLDER_VERSION: u32 = 2;
+/// store that may have some. One of version 2 does so for kept places, leases, gangs and queues.
+const SERVER_FOLDER_VERSION: u32 = 3;
 
 /// The place where a server, an agent or a client runs: an [`Env`], a directory and sockets.
 ///

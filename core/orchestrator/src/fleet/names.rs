@@ -3,7 +3,10 @@
 use super::error::{Error, ErrorKind, Result};
 use std::fmt;
 
-/// The parts of a run's ID.
+/// The number of no run. Under it, an agent is assigned the release of a work's place.
+pub(super) const RELEASE: u64 = 0;
+
+/// The parts of a run's ID. A kept place's has the same form, with the number of the place.
 #[derive(Debug, PartialEq)]
 pub(super) struct RunId<'a> {
     pub(super) name: &'a str,

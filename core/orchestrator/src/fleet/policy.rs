@@ -1,11 +1,17 @@
-//! The settings by which a work is restarted, ended and deleted.
+//! The settings by which a work is placed, restarted, ended and deleted.
 
 use super::unknown::Unknown;
 use luthier_env::WallTime;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
-/// The rules by which the fleet restarts, ends and deletes a work. [`Spec::policy`](super::Spec::policy)
+/// An agent renews its leases every 2 s, and one renewal may be late.
+const MIN_LEASE: Duration = Duration::from_secs(5);
+const MAX_LEASE: Duration = Duration::from_secs(86_400);
+/// With the statuses, which name the peers, a gang then fits a transaction of etcd's 1.5 MiB.
+const MAX_GANG_SPEC_BYTES: usize = 512 << 10;
+
+/// The rules by which the fleet places, restarts, ends and deletes a work. [`Spec::policy`](super::Spec::policy)
 /// returns them.
 ///
 /// By default a work runs until its first exit, on as many agents as that takes, and stays listed
@@ -30,6 +36,9 @@ use std::time::Duration;
 /// - The policy, its counts and its times are stored with the work, so they hold under any leader.
 /// - Work with a policy is refused while a server of a release without policies is a member. Once
 ///   there is such work, no such server can join. None starts on the directory of a current one.
+///   The same holds for a kept place, a lease, a gang or a queue, and a release without those.
+/// - Those four are fixed when the work is created. An update that changes one is refused, unless
+///   it only changes the length of the lease.
 ///
 /// # Assumptions
 /// Most servers' wall clocks are right. A time is off by as much as those differ, up to a minute.
@@ -52,6 +61,14 @@ pub struct Policy {
     pub(super) run_limit: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) loss_delay: Option<Duration>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_kept_place: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) lease: Option<Duration>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) gang: Option<Box<Gang>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) queue: Option<String>,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -75,10 +92,18 @@ pub(super) struct Deadline {
     pub(super) is_renewable: bool,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Gang {
+    pub(super) name: String,
+    pub(super) size: u32,
+}
+
 impl Policy {
+    /// The most members of a [gang](Self::with_gang).
+    pub const MAX_GANG_SIZE: u32 = 64;
     /// The exit code of a work that was ended at its deadline, as with `timeout(1)`.
     pub const DEADLINE_EXIT_CODE: i32 = 124;
-    /// The exit code of a work that was ended at its limit of starts or runs.
+    /// The exit code of a work that was ended at its limit of starts or runs, or with its gang.
     pub const LIMIT_EXIT_CODE: i32 = 125;
 
     /// Returns the default policy.
@@ -86,7 +111,8 @@ impl Policy {
         Self::default()
     }
 
-    /// Sets the exits after which the work runs again, on any agent. It takes no room in between.
+    /// Sets the exits after which the work runs again, on any agent. It takes no room in between,
+    /// unless it has a [kept place](Self::with_kept_place).
     pub fn with_restart(mut self, restart: Restart) -> Self {
         self.restart = Some(restart);
         self
@@ -177,23 +203,193 @@ impl Policy {
         self
     }
 
+    /// Keeps the agent of the work's first run, and its room there, for all later runs. Use it for
+    /// work with a local disk, which its driver finds by [`Run::place`](super::Run::place).
+    ///
+    /// # Guarantees
+    /// - Only the work's deletion, [`relocate`](super::Client::relocate) or the agent's removal ends
+    ///   the place. The work waits for an agent that is silent, draining or failing, is never
+    ///   preempted, and keeps its room even after its final exit.
+    /// - The driver is asked to [release](super::Driver::release) a place only after a deletion or
+    ///   a relocation has been stored.
+    /// - An update of its requests or constraints is [offered to the driver](super::Driver::update)
+    ///   once it fits on that agent. Until then, runs keep the last spec that did.
+    ///
+    /// # Caveats
+    /// A [restore](super::Server::restore) brings back the places of its backup, but no disk that
+    /// was released since. Disks that the backup does not know stay until you delete them.
+    pub fn with_kept_place(mut self) -> Self {
+        self.has_kept_place = true;
+        self
+    }
+
+    /// Makes the work [exclusive](super::Spec::is_exclusive), and ends each run once its agent has
+    /// reached no majority of the servers for `length`, which is from 5 s to a day.
+    ///
+    /// Once that agent has been lost for twice the length, the run counts as stopped, and the next
+    /// can begin. The end of a lease is no exit, so the work runs again whatever its restart policy.
+    /// A length below 15 s may not outlast the failure of one server.
+    ///
+    /// # Assumptions
+    /// - A run ends within `length` of the end of its lease. The agent calls
+    ///   [`stop`](super::Driver::stop) at that time. If runs outlive the agent's process, the driver
+    ///   must make them watch [`Run::lease`](super::Run::lease) too.
+    /// - No wall clock matters. A difference in the rates of the agent's and the leader's monotonic
+    ///   clocks, or a pause that the machine's clock does not count, uses up that margin. Storage
+    ///   that others share should therefore also check the [fence](super::Work::fence).
+    ///
+    /// # Caveats
+    /// An outage of the servers that outlasts the lease ends every leased run.
+    pub fn with_lease(mut self, length: Duration) -> Self {
+        self.lease = Some(length);
+        self
+    }
+
+    /// Makes the work one of `size` members that run together, and [know](super::Run::peers) each
+    /// other. They must have the same gang name, size, queue, priority and [scope](super::Grant).
+    ///
+    /// # Guarantees
+    /// - No member takes room until all exist and fit. One transaction then binds them.
+    /// - When one member needs another run, for any reason, all stop and are scheduled anew. Members
+    ///   that have ended with code 0 are left out of that.
+    /// - When one ends with another code, the others end with
+    ///   [`LIMIT_EXIT_CODE`](Self::LIMIT_EXIT_CODE). When one is deleted before it has ended, they
+    ///   stop and wait for a new member.
+    ///
+    /// # Caveats
+    /// - A gang preempts nothing, and cannot have kept places.
+    /// - It has at most [`MAX_GANG_SIZE`](Self::MAX_GANG_SIZE) members, and a member's spec has at
+    ///   most 512 KiB divided by `size`. Further works with the same gang name form the next gang.
+    pub fn with_gang(mut self, name: impl Into<String>, size: u32) -> Self {
+        let name = name.into();
+        self.gang = Some(Box::new(Gang { name, size }));
+        self
+    }
+
+    /// Puts the work into a queue that the servers [declare](super::ServerBuilder::with_queue).
+    pub fn with_queue(mut self, name: impl Into<String>) -> Self {
+        self.queue = Some(name.into());
+        self
+    }
+
+    /// Returns whether it has a setting that only agents with `Driver::start_run` can follow.
+    pub(super) fn needs_current_agent(&self) -> bool {
+        self.has_kept_place || self.lease.is_some() || self.gang.is_some()
+    }
+
+    /// Returns whether it has one of the settings that are fixed at creation.
+    pub(super) fn has_fixed_settings(&self) -> bool {
+        self.needs_current_agent() || self.queue.is_some()
+    }
+
+    pub(super) fn without_fixed_settings(self) -> Self {
+        Self {
+            has_kept_place: false,
+            lease: None,
+            gang: None,
+            queue: None,
+            ..self
+        }
+    }
+
+    /// Rejects settings that no work with a spec of this size can have.
+    pub(super) fn check(&self, spec_bytes: usize) -> Result<(), PolicyError> {
+        if let Some(length) = self.lease
+            && !(MIN_LEASE..=MAX_LEASE).contains(&length)
+        {
+            return Err(PolicyError::LeaseLength(length));
+        }
+        let Some(gang) = &self.gang else {
+            return Ok(());
+        };
+        if !luthier_apimachinery::name::is_label(&gang.name) {
+            Err(PolicyError::GangName)
+        } else if !(1..=Self::MAX_GANG_SIZE).contains(&gang.size) {
+            Err(PolicyError::GangSize(gang.size))
+        } else if spec_bytes * gang.size as usize > MAX_GANG_SPEC_BYTES {
+            Err(PolicyError::GangBytes(gang.size, spec_bytes))
+        } else if self.has_kept_place {
+            Err(PolicyError::KeptGang)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Rejects an update from this policy to `after` that changes a fixed setting.
+    pub(super) fn check_change(&self, after: &Self) -> Result<(), PolicyError> {
+        let changes = [
+            ("kept place", self.has_kept_place != after.has_kept_place),
+            ("lease", self.lease.is_some() != after.lease.is_some()),
+            ("gang", self.gang != after.gang),
+            ("queue", self.queue != after.queue),
+        ];
+        match changes.into_iter().find(|(_, has_changed)| *has_changed) {
+            Some((setting, _)) => Err(PolicyError::Fixed(setting)),
+            None => Ok(()),
+        }
+    }
+
     /// Takes over the settings that differ between two policies. They may come from a version of
     /// the spec's type that does not know the others.
     pub(super) fn merge(&mut self, before: &Self, after: &Self) {
         macro_rules! take_changed {
             ($($setting:ident),*) => {$(
                 if before.$setting != after.$setting {
-                    self.$setting = after.$setting;
+                    self.$setting.clone_from(&after.$setting);
                 }
             )*};
         }
         take_changed!(restart, restart_limit, restart_delay, deadline);
         take_changed!(expiry, start_limit, run_limit, loss_delay);
+        take_changed!(has_kept_place, lease, gang, queue);
         if after.unknown != Unknown::default() {
             self.unknown = after.unknown.clone();
         }
     }
 }
+
+/// The reason why a work cannot have a policy.
+#[derive(Debug)]
+pub(super) enum PolicyError {
+    LeaseLength(Duration),
+    GangName,
+    GangSize(u32),
+    /// The size of the gang, and the bytes of the spec.
+    GangBytes(u32, usize),
+    KeptGang,
+    Fixed(&'static str),
+}
+
+impl fmt::Display for PolicyError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::LeaseLength(length) => {
+                write!(f, "a lease lasts from 5 s to a day, not {length:?}")
+            }
+            Self::GangName => {
+                f.write_str("a gang's name has 1 to 63 lowercase letters, digits and inner hyphens")
+            }
+            Self::GangSize(size) => {
+                let limit = Policy::MAX_GANG_SIZE;
+                write!(f, "a gang has 1 to {limit} members, not {size}")
+            }
+            Self::GangBytes(size, bytes) => write!(
+                f,
+                "the spec has {bytes} bytes of JSON, and the limit in a gang of {size} is {}",
+                MAX_GANG_SPEC_BYTES / *size as usize
+            ),
+            Self::KeptGang => f.write_str(
+                "a gang is scheduled anew as a whole, so its members cannot have kept places",
+            ),
+            Self::Fixed(setting) => write!(
+                f,
+                "a work's {setting} is fixed when it is created; create another work instead"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for PolicyError {}
 
 /// A stored time, in nanoseconds since the Unix epoch.
 #[derive(Copy, Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -15,7 +15,8 @@ mod unknown_request;
 mod update;
 
 pub(super) use dispatch::{
-    Assignments, Extent, Invitation, MAX_BATCH_REPORTS, Observation, Outcome, Report, Verdict,
+    Assignments, Extent, Invitation, MAX_BATCH_REPORTS, Observation, Outcome, Report, Terms,
+    Verdict,
 };
 pub(super) use health::{Probation, agent_health};
 pub(super) use pace::Pace;
@@ -23,7 +24,7 @@ pub use servers::ServerStatus;
 pub(super) use summary::MAX_SUMMARY_ITEMS;
 pub use summary::{Summary, Usage};
 pub(super) use unknown_request::has_unknown_name;
-pub(super) use update::{Effect, Update};
+pub(super) use update::{Effect, Update, placement};
 
 use super::{
     error::{Error, ErrorKind, Result},
@@ -83,6 +84,9 @@ pub(super) enum Request {
         /// The client's version of the type may know settings that the server's does not.
         policy: Box<Policy>,
     },
+    /// A server of a release without kept places, leases, gangs and queues rejects this, whereas it
+    /// would ignore them in a `CreateWithPolicy`. The port turns it into one.
+    CreateWithFixedSettings(Creation),
     /// Returns the outcome of each, and fails if one is worth repeating.
     CreateAll(Vec<Creation>),
     Get {
@@ -101,6 +105,12 @@ pub(super) enum Request {
         name: String,
         uid: u64,
         revision: u64,
+    },
+    /// Ends the kept place of this number, unless it has ended.
+    Relocate {
+        name: String,
+        uid: u64,
+        place: u64,
     },
     /// Returns the work.
     Update {
@@ -207,6 +217,10 @@ pub(super) enum Request {
         known: Vec<u8>,
         #[serde(default)]
         takes_deltas: bool,
+    },
+    /// Renews the leases of the agent's runs, from the time at which it was sent.
+    RenewLeases {
+        process: Process,
     },
     /// Gives the agent a range, and stores its advertisement. Returns the network's changes, if any.
     Network {
@@ -346,6 +360,9 @@ pub(super) struct Offer {
     /// Whether the agent answers invitations. A server that cannot pass them on drops this field.
     #[serde(default)]
     pub(super) has_streams: bool,
+    /// Whether the agent knows kept places, leases and gangs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    takes_terms: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) address: Option<std::net::IpAddr>,
     /// The revision of the last restore whose lost runs it has stopped. Earlier agents send none.
@@ -412,6 +429,8 @@ impl Request {
     pub(super) fn describe(&self) -> (&'static str, &str) {
         match self {
             Self::Create { name, .. } | Self::CreateWithPolicy { name, .. } => ("create", name),
+            Self::CreateWithFixedSettings(creation) => ("create", &creation.name),
+            Self::Relocate { name, .. } => ("relocate", name),
             Self::Get { name } | Self::Wait { name, .. } => ("get", name),
             Self::CreateAll(_) => ("create", "the work"),
             Self::List { .. } | Self::Summary { .. } => ("list", "the work"),
@@ -446,6 +465,7 @@ impl Request {
             Self::Answer { .. } => ("answer", "an invitation"),
             Self::Renew { .. } => ("renew", "the certificate"),
             Self::Heartbeat { .. } => ("send", "a heartbeat"),
+            Self::RenewLeases { .. } => ("renew", "the leases"),
             Self::Network { .. } => ("follow", "the network"),
             Self::Report { report, .. } => ("report on", &report.run),
             Self::Reports { .. } => ("report on", "the runs"),
@@ -472,6 +492,7 @@ impl Offer {
             storage: capacity.ephemeral_storage,
             work: capacity.pods,
             others: others.map(|(name, n)| (name.to_string(), *n)).collect(),
+            takes_terms: true,
             ..Self::default()
         }
     }
@@ -513,6 +534,9 @@ impl Host for Offer {
         let mut node = node.with_allocatable(self.capacity().with_pods(slots));
         node.labels
             .insert(crate::scheduling::HOSTNAME, node.name.clone());
+        if !self.takes_terms {
+            node = node.with_label(crate::scheduling::EARLIER_RELEASE, "");
+        }
         for (key, value) in &self.labels {
             node = node.with_label(key.as_str(), value.as_str());
         }

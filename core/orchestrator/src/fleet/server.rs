@@ -32,10 +32,14 @@ use super::{
     grant::Grant,
     machine::Machine,
     network::NetworkSettings,
+    queue::WorkQueue,
     status::Entry,
     work::Spec,
 };
-use crate::Mirror;
+use crate::{
+    Mirror,
+    scheduling::{QueueRules, Rules},
+};
 use api::Api;
 use backend::{Backend, Membership, Open, Ports};
 use census::Census;
@@ -49,7 +53,7 @@ use metrics::Metrics;
 use port::{Gate, Reception};
 use records::{AGENTS, BACKLOG, BY_AGENT, HOSTS, WITH_STEPS, WORK};
 use space::Space;
-use std::{fmt, ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, ops::RangeInclusive, sync::Arc, time::Duration};
 
 const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 const DEFAULT_OVERTAKING_LIMIT: Duration = Duration::from_secs(600);
@@ -85,6 +89,7 @@ pub struct ServerBuilder<W, S: ?Sized = RaftStore> {
     agent_timeout: Duration,
     backlog_limit: Option<usize>,
     overtaking_limit: Duration,
+    queues: BTreeMap<String, WorkQueue>,
     has_quarantine: bool,
     network: Option<NetworkSettings>,
     add_scheduler: AddScheduler<W>,
@@ -111,6 +116,7 @@ impl Server {
             agent_timeout: DEFAULT_AGENT_TIMEOUT,
             backlog_limit: None,
             overtaking_limit: DEFAULT_OVERTAKING_LIMIT,
+            queues: BTreeMap::new(),
             has_quarantine: true,
             network: None,
             add_scheduler: leader::adding_scheduler(plugins::kubernetes),
@@ -315,6 +321,10 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             let why = "it is below 1 MiB";
             return Err(Error::new(ErrorKind::Invalid, "use", "the quota", why));
         }
+        for (name, queue) in &self.queues {
+            queue.check(name)?;
+        }
+        let queues = self.queue_rules();
 
         let folder = self.machine.server_folder()?;
         #[cfg(test)]
@@ -366,8 +376,17 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
                 Vec::from_iter(entry.status.is_unbound().then(String::new))
             })
             .with_index(records::UNHEARD, |entry| {
-                let agent = entry.status.unheard_agent();
+                let agent = entry.status.awaited_agent();
                 agent.map_or(vec![], |agent| vec![String::new(), agent.to_owned()])
+            })
+            .with_index(records::LEASED, |entry| {
+                let run = entry.status.leased_run();
+                run.map_or(vec![], |run| vec![String::new(), run.agent])
+            })
+            .with_index(records::SEATED, |entry| {
+                let binding = entry.status.binding().map(str::to_owned);
+                let broken = entry.status.breaks_gang().then(String::new);
+                binding.into_iter().chain(broken).collect()
             })
             .with_index(WITH_STEPS, |entry| {
                 let has_steps = entry.may_be_timed() || entry.lacks_guard();
@@ -395,7 +414,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             work.clone(),
             metrics.clone(),
             self.agent_timeout,
-            self.backlog_limit,
+            (self.backlog_limit, queues.clone()),
             restored,
         );
         let gate = Gate::new(
@@ -424,7 +443,10 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             metrics.clone(),
             (
                 self.add_scheduler,
-                self.overtaking_limit,
+                Rules {
+                    overtaking_limit: self.overtaking_limit,
+                    queues,
+                },
                 self.has_quarantine,
             ),
             self.agent_timeout,
@@ -449,6 +471,14 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
         }
         Ok(server)
     }
+
+    pub(super) fn queue_rules(&self) -> QueueRules {
+        let rules = self
+            .queues
+            .iter()
+            .map(|(name, it)| (name.clone(), it.0.clone()));
+        QueueRules(rules.collect())
+    }
 }
 
 impl<S: ?Sized> fmt::Debug for Server<S> {
@@ -467,6 +497,12 @@ impl<W, S: ?Sized> fmt::Debug for ServerBuilder<W, S> {
 impl<W> ServerBuilder<W> {
     pub(super) fn backlog_limit(&self) -> Option<usize> {
         self.backlog_limit
+    }
+
+    /// Makes the server describe itself as the release without kept places does.
+    pub(super) fn posing_as_previous(mut self) -> Self {
+        self.membership.poses_as_previous = true;
+        self
     }
 
     /// Makes the server join and describe itself as the earlier release does.

@@ -3,10 +3,14 @@
 
 use super::{
     error::{Error, ErrorKind},
+    policy::PolicyError,
     unknown::Unknown,
     work::Spec,
 };
-use crate::panics::{Panicked, guarded};
+use crate::{
+    panics::{Panicked, guarded},
+    scheduling::cover,
+};
 use luthier_sched::{PodInfo, Resources};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -21,7 +25,7 @@ pub(super) fn json(value: impl Serialize) -> Result<Json, Error> {
 }
 
 /// The demands of a spec when it was stored, for the servers that cannot read them from it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Needs {
     cpu: i64,
     memory: i64,
@@ -36,15 +40,26 @@ pub(super) struct Needs {
 impl Needs {
     pub(super) fn of(name: &str, spec: &impl Spec) -> Self {
         let requests = spec.describe(PodInfo::new(name)).requests;
+        Self::new(&requests, spec.is_exclusive())
+    }
+
+    fn new(requests: &Resources, is_exclusive: bool) -> Self {
         let others = requests.others.iter();
         Self {
             cpu: requests.cpu,
             memory: requests.memory,
             storage: requests.ephemeral_storage,
             others: others.map(|(name, n)| (name.to_string(), *n)).collect(),
-            is_exclusive: spec.is_exclusive(),
+            is_exclusive,
             unknown: Unknown::default(),
         }
+    }
+
+    /// Raises each amount to at least that of `other`.
+    pub(super) fn cover(&mut self, other: &Self) {
+        let mut requests = self.requests();
+        cover(&mut requests, &other.requests());
+        *self = Self::new(&requests, self.is_exclusive);
     }
 
     pub(super) fn requests(&self) -> Resources {
@@ -57,11 +72,12 @@ impl Needs {
     }
 }
 
-/// The reason why a spec cannot be read. Its text is a work's message, so it includes the cause.
+/// The reason why a spec cannot be used. Its text is a work's message, so it includes the cause.
 #[derive(Debug)]
 pub(super) enum SpecError {
     Undecodable(serde_json::Error),
     Panicked(Panicked),
+    Policy(PolicyError),
 }
 
 impl fmt::Display for SpecError {
@@ -72,6 +88,7 @@ impl fmt::Display for SpecError {
                 "this version of the program cannot decode the spec: {cause}"
             ),
             Self::Panicked(panic) => panic.fmt(f),
+            Self::Policy(error) => error.fmt(f),
         }
     }
 }

@@ -11,36 +11,47 @@
 //! |---|---|
 //! | `events` | lists the events and their effects, and moves a work between places |
 //! | `reports`, `course`, `excuses`, `updates`, `restore` | hold the rules for reports, policies, failures of the agent, new specs and backups |
-//! | `views` | shows a work to the scheduler and to clients |
+//! | `kept`, `terms`, `gang` | hold those for kept places, for fences and leases, and for gangs |
+//! | `demand`, `views` | show a work to the scheduler, and to other loops and clients |
 //! | `format`, `earlier` | convert the stored formats, and adapt to peers of an earlier release |
 
 mod course;
+mod demand;
 mod earlier;
 mod events;
 mod excuses;
 mod format;
+mod gang;
+mod kept;
 mod reports;
 mod restore;
+mod terms;
 mod updates;
 mod views;
 
 pub(super) use events::{Event, Trouble};
+pub(super) use gang::{Breakup, seat_all};
 pub(super) use reports::Received;
+pub(super) use terms::LeasedRun;
 pub(super) use views::Attempt;
 
 use super::{
     policy::Policy,
+    run::GangMember,
     spec::{self, Json, Needs},
     unknown::Unknown,
     work::{Exit, Phase, Spec, State},
 };
 use course::Course;
 use format::{Format, StoredFate, StoredStatus};
+use gang::Seat;
+use kept::Kept;
 use luthier_sched::Resources;
 use restore::Restored;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{marker::PhantomData, net::IpAddr};
+use terms::Begun;
 use updates::{Former, Updates};
 
 /// A work as it is stored. The module `format` has its encoding.
@@ -78,6 +89,11 @@ pub(super) struct Status {
     is_deleting: bool,
     course: Option<Box<Course>>,
     updates: Option<Box<Updates>>,
+    begun: Option<Begun>,
+    kept: Option<Box<Kept>>,
+    seat: Option<Box<Seat>>,
+    /// The members of its gang that had succeeded when the gang last gave up its room.
+    succeeded_peers: Box<[GangMember]>,
     restored: Restored,
     /// A run whose stop a server of an earlier release may order, which leaves no record.
     exposed_run: Option<u64>,
@@ -92,11 +108,13 @@ enum Place {
     /// The work has no agent.
     #[default]
     Queued,
-    /// It has room on an agent, where its next run has yet to begin.
+    /// It has room on an agent, where its next run has yet to begin. Work with a kept place or a
+    /// seat is here whenever other work would be queued.
     Reserved(String),
     /// Its latest run has begun on the agent, and is wanted.
     Occupied(String, Run, Stamp),
-    /// It has its final exit, and only strays take room. The agent is that of its latest run, if known.
+    /// It has its final exit, and only strays and a kept place take room. The agent is that of its
+    /// latest run, if known.
     Ended {
         code: i32,
         agent: Option<String>,
@@ -193,6 +211,7 @@ impl<W: Spec> Entry<W> {
     pub(super) fn is_exclusive(&self) -> bool {
         let stored = self.needs.as_ref().map(|needs| needs.is_exclusive);
         stored == Some(true)
+            || self.status.policy().is_some_and(|it| it.lease.is_some())
             || spec::read(&self.spec, |spec: W| spec.is_exclusive()).unwrap_or(stored.is_none())
     }
 
@@ -215,7 +234,12 @@ impl<W: Spec> Entry<W> {
 
     /// Returns whether the next run may not begin yet.
     fn is_held(&self) -> bool {
-        self.status.is_held_by_policy() || self.awaits_stray() || self.status.is_held_by_restore()
+        let status = &self.status;
+        status.is_held_by_policy()
+            || self.awaits_stray()
+            || status.is_held_by_restore()
+            || status.drained_agent().is_some()
+            || status.has_broken_seat()
     }
 
     /// Returns whether the next run must wait for the end of an earlier one.
@@ -270,10 +294,15 @@ impl Status {
         self.has_exited() && self.latest_stray().is_some_and(|it| it.has_exited)
     }
 
-    /// Returns the agents that have a run to start, keep or stop.
+    /// Returns the agents that have a run to start, keep or stop, or a place to keep or release.
     pub(super) fn agents(&self) -> Vec<String> {
         let bound = self.agent().filter(|_| !self.has_exited());
-        let all = self.strays().map(|(agent, _)| agent).chain(bound);
+        let idle = self.idle_places().map(|place| place.agent.as_str());
+        let all = self
+            .strays()
+            .map(|(agent, _)| agent)
+            .chain(bound)
+            .chain(idle);
         all.map(str::to_owned).collect()
     }
 
@@ -294,6 +323,11 @@ impl Status {
     pub(super) fn unheard_agent(&self) -> Option<&str> {
         self.agent()
             .filter(|_| self.unheard_run == Some(self.runs) && self.is_ready())
+    }
+
+    /// Returns the agent whose silence or drain is recorded in the work, and must end there too.
+    pub(super) fn awaited_agent(&self) -> Option<&str> {
+        self.unheard_agent().or(self.drained_agent())
     }
 
     /// Returns whether `agent` has the current run, or is to start the next.
@@ -319,9 +353,19 @@ impl Status {
         self.is_deleting
     }
 
-    /// Returns whether the work was deleted, and none of its runs can be alive.
+    /// Returns whether the work was deleted, none of its runs can be alive, and neither an agent nor
+    /// its gang has yet to follow.
     pub(super) fn is_gone(&self) -> bool {
-        self.is_deleting && self.strays.is_empty()
+        self.is_deleting && !self.has_leftovers() && self.seat.is_none()
+    }
+
+    pub(super) fn policy(&self) -> Option<&Policy> {
+        self.course.as_ref().map(|course| &course.policy)
+    }
+
+    /// Returns whether it takes room apart from that of its current or next run.
+    fn has_leftovers(&self) -> bool {
+        !self.strays.is_empty() || self.idle_places().next().is_some()
     }
 
     fn is_pending(&self) -> bool {

@@ -29,7 +29,8 @@ pub trait Spec: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns whether two runs of the work must never overlap. The default is `false`.
     ///
     /// Other work starts elsewhere as soon as its agent is lost. Exclusive work waits until that
-    /// agent has returned, or is [removed](super::Client::remove_agent).
+    /// agent has returned, or is [removed](super::Client::remove_agent), unless it has a
+    /// [lease](Policy::with_lease).
     fn is_exclusive(&self) -> bool {
         false
     }
@@ -38,6 +39,7 @@ pub trait Spec: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     ///
     /// They are stored with the work. A later version of this method can add settings to existing
     /// work when a run begins or exits, but only an [update](super::Client::update) changes one.
+    /// A kept place, a lease, a gang and a queue only apply to work that is created with them.
     fn policy(&self) -> Policy {
         Policy::new()
     }
@@ -145,7 +147,13 @@ pub struct Work<W> {
     /// The number in the ID of the latest run, if a restore has made it differ from `runs`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) run_number: Option<u64>,
-    /// The agents that have yet to [stop](super::Driver::stop) a run that has exited or was given up.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) fence: u64,
+    /// The number of its kept place, while it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) place: Option<u64>,
+    /// The agents that have yet to [stop](super::Driver::stop) a run that has exited or was given up,
+    /// or to [release](super::Driver::release) a place.
     pub unconfirmed: Vec<String>,
     /// Whether it was deleted. It disappears once no run is unconfirmed.
     pub is_deleting: bool,
@@ -154,7 +162,7 @@ pub struct Work<W> {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_outdated: bool,
     /// The number of [restarts](Policy::with_restart) since the spec last changed.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub restarts: u32,
     /// The last exit after which it was restarted, or that was blamed on its agent. A final exit is
     /// its state.
@@ -176,8 +184,8 @@ pub struct Exit {
     pub run: u64,
 }
 
-fn is_zero(count: &u32) -> bool {
-    *count == 0
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl<W> Work<W> {
@@ -190,6 +198,18 @@ impl<W> Work<W> {
             run: self.run_number.unwrap_or(self.runs),
         };
         (self.runs > 0).then(|| id.to_string())
+    }
+
+    /// Returns the fence of its latest run, which its driver has as [`Run::fence`](super::Run::fence).
+    ///
+    /// It is above the fence of every run that had begun when this one got its agent, and of every
+    /// earlier run under its name, also before a [restore](super::Server::restore). So storage that
+    /// refuses a lower fence than the highest that it has seen refuses a replaced run.
+    ///
+    /// It is 0 before the first run, and for a run that a server of a release without fences has
+    /// recorded.
+    pub fn fence(&self) -> u64 {
+        self.fence
     }
 
     /// Returns whether it is running, and its [`detail`](Self::detail) has `"ready": true`, as

@@ -12,11 +12,17 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// The label that has a host's name, as the kubelet sets it.
 pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The plugin that a rejection names for the reasons of this module.
+/// The label of a host whose release has no kept places, leases or gangs.
+pub(crate) const EARLIER_RELEASE: &str = "luthier/earlier-release";
+/// The plugin that a rejection names for the reasons of the loop itself.
 pub(super) const PLUGIN: &str = "FleetAffinity";
 const DEFAULT_NAMESPACES: [&str; 2] = ["", "default"];
 const UNSEEN_RUN: Reason = Reason::fixed(
     "node(s) didn't match pod anti-affinity rules",
+    Resolution::None,
+);
+const EARLIER_HOST: Reason = Reason::fixed(
+    "node(s) have an agent of a release without kept places, leases and gangs",
     Resolution::None,
 );
 
@@ -60,11 +66,12 @@ pub(super) struct Hidden {
 }
 
 impl Hidden {
-    /// Hides the `avoided` hosts, and those on which the scheduler could not keep `pod` apart from
+    /// Hides the `avoided` hosts, those of an earlier release if it `needs_current`, and those on which the scheduler could not keep `pod` apart from
     /// others. `labels` has those of the hosts that have runs and are not in `cluster`.
     pub(super) fn new(
         pod: &PodInfo,
         avoided: &[String],
+        needs_current: bool,
         cluster: &Snapshot,
         labels: &BTreeMap<String, LabelMap>,
     ) -> Self {
@@ -72,11 +79,21 @@ impl Hidden {
             nodes: avoided.iter().flat_map(|it| cluster.node(it)).collect(),
             reasons: vec![],
         };
+        if needs_current {
+            let earlier = cluster.labels().nodes(EARLIER_RELEASE, "");
+            hidden.hide(EARLIER_HOST, earlier.iter().copied().collect());
+        }
         for term in &pod.apart {
             hidden.hide_unenforceable(term, cluster);
         }
         hidden.hide_near_unseen_runs(pod, cluster, labels);
         hidden
+    }
+
+    /// Adds the hosts that are hidden from another pod of the same gang.
+    pub(super) fn merge(&mut self, other: Self) {
+        self.nodes.union(&other.nodes);
+        self.reasons.extend(other.reasons);
     }
 
     /// Returns `cluster` without the hidden hosts, if there are any.

@@ -14,10 +14,10 @@ pub(crate) async fn is_room_reserved(store: &dyn Store) -> bool {
     notes.is_ok_and(|notes| notes.timers.reservation.is_some())
 }
 
-/// Returns whether `pod` fits on a host of `cluster` beside the `runs`, each with its host.
+/// Returns whether `pods` fit together on the hosts of `cluster` beside the `runs`, each with its host.
 pub(crate) fn fits<'a>(
     scheduler: &mut dyn Scheduler,
-    pod: &PodInfo,
+    pods: &[&PodInfo],
     mut cluster: Snapshot,
     runs: impl Iterator<Item = (&'a PodInfo, &'a str)>,
 ) -> bool {
@@ -26,8 +26,12 @@ pub(crate) fn fits<'a>(
         scheduler.reserve(&resolved(run), cluster.slot(host), &mut cluster);
     }
 
-    let pod = resolved(pod);
-    let narrowed = Hidden::new(&pod, &[], &cluster, &BTreeMap::new()).narrow(&cluster);
-    let decision = scheduler.schedule(&[pod], narrowed.as_ref().unwrap_or(&cluster));
+    let pods = Vec::from_iter(pods.iter().map(|pod| resolved(pod)));
+    let mut hidden = Hidden::default();
+    for pod in &pods {
+        hidden.merge(Hidden::new(pod, &[], false, &cluster, &BTreeMap::new()));
+    }
+    let narrowed = hidden.narrow(&cluster);
+    let decision = scheduler.schedule(&pods, narrowed.as_ref().unwrap_or(&cluster));
     matches!(decision, Decision::Bind(_) | Decision::Group(_))
 }

@@ -1,4 +1,4 @@
-//! The workloads that wait for a host, by priority and then by age.
+//! The workloads that wait for a host, by priority, then by their queue's share, and then by age.
 //!
 //! kube-scheduler's queue orders pods by their last attempt, so a steady supply of new ones starves
 //! the old. Here a refusal costs no place. The age is a revision, which all leaders agree on.
@@ -8,15 +8,23 @@
 //! host has a gap. So freed room costs the same number of attempts behind any length. A scheduler
 //! may decide by name or overcommit, so sweeps try the rest too, at a bounded rate.
 //!
+//! A line has a lane for each queue, and its front is that of the lane whose turn it is. So an event
+//! costs the same number of attempts with any number of queues. A gang waits as its first member.
+//!
 //! Preemptors that wait for their victims have lines of their own. Otherwise an event would have to
 //! pass through all of them to reach the first workload that has yet to find any.
 
 mod line;
 mod reach;
+mod turns;
 
-use super::{affinity, rooms::Rooms};
+use super::{
+    affinity,
+    queues::{QueueId, Queues, Rank},
+    rooms::Rooms,
+};
 use crate::panics::guarded;
-use line::Line;
+use line::{Lane, Line};
 use luthier_env::{Backoff, HashMap, MonotonicTime};
 use luthier_sched::{Event, LabelMap, PodInfo, PodUid, Rejection, Resources, Scheduler, Snapshot};
 use luthier_store::Revision;
@@ -28,6 +36,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+use turns::Ready;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 /// The time after which a sweep tries a refused workload although no event seemed to help.
@@ -41,13 +50,14 @@ const MAX_SWEEP_WORKLOADS: usize = 1024;
 /// workload, and an event visits every line that is not pinned to other hosts.
 const MAX_EXACT_LINES: usize = 32;
 
-pub(super) type Rank = (Reverse<i32>, Revision, PodUid);
-
 /// Each workload is ready, backing off, resting, or in an attempt.
 #[derive(Default)]
 pub(super) struct Backlog {
+    pub(super) queues: Queues,
     all: HashMap<PodUid, Waiting>,
-    ready: BTreeSet<Rank>,
+    ready: Ready,
+    /// The workload of each queue that was last refused only for lack of room.
+    crowded_out: BTreeMap<QueueId, PodUid>,
     backing_off: BTreeSet<(MonotonicTime, PodUid)>,
     /// The workloads that wait for an event or a sweep.
     resting: BTreeSet<(MonotonicTime, PodUid)>,
@@ -65,8 +75,11 @@ pub(super) struct Backlog {
 struct Waiting {
     pod: Arc<PodInfo>,
     created: Revision,
-    /// The hash of the hosts that it avoids.
-    avoided: u64,
+    queue: QueueId,
+    /// All members of its gang, of which it is the first. It is empty without one.
+    gang: Box<[Arc<PodInfo>]>,
+    /// The hash of the hosts that it avoids, and of its gang's requests.
+    extras: u64,
     /// The hash of its constraints, from its first refusal.
     shape: Option<u64>,
     /// Whether its last attempt has claimed the room of victims.
@@ -91,7 +104,28 @@ impl Waiting {
         self.shape.map(|shape| shape ^ u64::from(self.has_claim))
     }
 
+    /// Returns the pods that are placed with it, and itself.
+    fn pods(&self) -> &[Arc<PodInfo>] {
+        match &*self.gang {
+            [] => std::slice::from_ref(&self.pod),
+            members => members,
+        }
+    }
+
+    /// Returns the length of the front of its lane. An attempt costs more for a gang.
+    fn front(&self) -> usize {
+        if self.gang.is_empty() { FRONT } else { 1 }
+    }
+
     fn may_gain_from(&self, event: &Event, scheduler: &dyn Scheduler) -> bool {
+        // A rejection does not tell which member it is for.
+        if !self.gang.is_empty() {
+            let needs_company = self
+                .gang
+                .iter()
+                .any(|pod| !(pod.near.is_empty() && pod.spread.is_empty()));
+            return needs_company || !matches!(event, Event::PodPlaced(_));
+        }
         // The scheduler has no hints for the hosts that it did not see.
         let is_its_own = |why: &Rejection| why.plugins().all(|name| name != affinity::PLUGIN);
         let why = self.rejection.as_deref();
@@ -104,7 +138,7 @@ impl Waiting {
     /// Hashes what placement depends on, apart from the name and the amounts. A collision only
     /// delays work until a sweep.
     fn choose_shape(&self, lines: &BTreeMap<u64, Line>) -> u64 {
-        let shape = |pod: &PodInfo| hash((format!("{pod:?}"), self.avoided));
+        let shape = |pod: &PodInfo| hash((format!("{pod:?}"), self.extras));
         let mut pod = PodInfo::clone(&self.pod)
             .with_uid("")
             .with_requests(Resources::default());
@@ -133,18 +167,37 @@ impl Waiting {
 impl Backlog {
     /// Adds or replaces a workload, which is then ready.
     pub(super) fn put(&mut self, pod: Arc<PodInfo>, created: Revision, avoided: &[String]) {
+        self.insert(pod, created, Box::default(), hash(avoided));
+    }
+
+    /// Adds or replaces the first of `members`, which then stands for all.
+    pub(super) fn put_gang(&mut self, members: Vec<Arc<PodInfo>>, created: Revision) {
+        let requests = Vec::from_iter(members.iter().map(|pod| &pod.requests));
+        let extras = hash(format!("{requests:?}"));
+        self.insert(members[0].clone(), created, members.into(), extras);
+    }
+
+    fn insert(
+        &mut self,
+        pod: Arc<PodInfo>,
+        created: Revision,
+        gang: Box<[Arc<PodInfo>]>,
+        extras: u64,
+    ) {
         self.remove(&pod.uid);
         let waiting = Waiting {
+            queue: self.queues.of(&pod.uid),
             pod,
             created,
-            avoided: hash(avoided),
+            gang,
+            extras,
             shape: None,
             has_claim: false,
             rejection: None,
             backoff: Duration::ZERO,
             due: MonotonicTime::default(),
         };
-        self.ready.insert(waiting.rank());
+        self.ready.insert(waiting.queue, waiting.rank());
         self.all.insert(waiting.pod.uid.clone(), waiting);
     }
 
@@ -152,26 +205,28 @@ impl Backlog {
         let Some(waiting) = self.all.get(uid) else {
             return;
         };
-        if self.ready.contains(&waiting.rank()) {
+        self.queues.unblock(waiting.queue, uid);
+        if self.ready.contains(waiting.queue, &waiting.rank()) {
             self.wake_next(uid);
         }
         self.withdraw(uid);
         self.all.remove(uid);
     }
 
-    pub(super) fn get(&self, uid: &PodUid) -> Option<&Arc<PodInfo>> {
-        self.all.get(uid).map(|waiting| &waiting.pod)
+    /// Returns the members of the gang for which `uid` stands, or none.
+    pub(super) fn gang(&self, uid: &PodUid) -> &[Arc<PodInfo>] {
+        self.all.get(uid).map_or(&[], |waiting| &waiting.gang)
     }
 
-    pub(super) fn rank(&self, uid: &PodUid) -> Option<Rank> {
-        self.all.get(uid).map(Waiting::rank)
+    pub(super) fn get(&self, uid: &PodUid) -> Option<&Arc<PodInfo>> {
+        self.all.get(uid).map(|waiting| &waiting.pod)
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// Begins the next attempt, which ends with `remove`, `refused` or `failed`.
+    /// Begins the next attempt, which ends with `remove`, `refused`, `failed`, `shelve` or `defer`.
     pub(super) fn pop(&mut self, now: MonotonicTime) -> Option<Arc<PodInfo>> {
         if self.next_sweep().is_some_and(|due| due <= now) {
             self.sweep(now);
@@ -183,8 +238,9 @@ impl Backlog {
         while let Some((_, uid)) = self.backing_off.first().filter(|(due, _)| *due <= now) {
             self.wake(&uid.clone());
         }
+        self.wake_loosened();
 
-        let (_, _, uid) = self.ready.pop_first()?;
+        let (_, _, uid) = self.ready.first(&self.queues)?.clone();
         self.withdraw(&uid);
         self.get(&uid).cloned()
     }
@@ -208,15 +264,25 @@ impl Backlog {
         waiting.shape = Some(shape);
         waiting.has_claim = has_claim;
         let key = waiting.line().unwrap_or(shape);
-        self.reach.refused(key, &waiting.pod, why, cluster);
+        if waiting.gang.is_empty() {
+            self.reach.refused(key, &waiting.pod, why, cluster);
+        } else {
+            self.reach.widen(key);
+        }
+        if !self.queues.is_empty() && !why.resolvable_nodes().is_empty() {
+            self.crowded_out.insert(waiting.queue, uid.clone());
+        } else if self.crowded_out.get(&waiting.queue) == Some(uid) {
+            self.crowded_out.remove(&waiting.queue);
+        }
         let line = self
             .lines
             .entry(key)
             .or_insert_with(|| Line::new(&waiting.pod.requests));
-        line.insert(waiting.rank(), waiting.pod.clone());
+        line.insert(waiting.queue, waiting.rank(), waiting.pod.clone());
 
         let is_new = waiting.rejection.as_deref() != Some(why);
-        let is_in_front = line.iter().take(FRONT).any(|(_, _, own)| own == uid);
+        let lane = line.lane(waiting.queue).into_iter().flat_map(Lane::iter);
+        let is_in_front = lane.take(FRONT).any(|(_, _, own)| own == uid);
         waiting.rejection = is_in_front.then(|| Box::new(why.clone()));
 
         if !has_cause(why) && (is_in_front || self.backing_off.len() < MAX_SWEEP_WORKLOADS) {
@@ -227,6 +293,22 @@ impl Backlog {
             self.resting.insert((waiting.due, uid.clone()));
         }
         is_new
+    }
+
+    /// Parks a workload that no event can help, outside the lines.
+    pub(super) fn shelve(&mut self, now: MonotonicTime, uid: &PodUid) {
+        self.withdraw(uid);
+        if let Some(waiting) = self.all.get_mut(uid) {
+            waiting.due = now + RETRY_INTERVAL;
+            self.resting.insert((waiting.due, uid.clone()));
+        }
+    }
+
+    /// Makes a workload ready again without an attempt.
+    pub(super) fn defer(&mut self, uid: &PodUid) {
+        if let Some(waiting) = self.all.get(uid) {
+            self.ready.insert(waiting.queue, waiting.rank());
+        }
     }
 
     /// Parks a workload for a backoff, whatever happens.
@@ -245,7 +327,7 @@ impl Backlog {
         };
         let timer = (waiting.due, uid.clone());
         if self.resting.remove(&timer) || self.backing_off.remove(&timer) {
-            self.ready.insert(waiting.rank());
+            self.ready.insert(waiting.queue, waiting.rank());
         }
     }
 
@@ -257,23 +339,29 @@ impl Backlog {
         self.wake(uid);
     }
 
-    /// Wakes the front of each line. A sweep follows for the rest.
+    /// Wakes the front of each lane. A sweep follows for the rest.
     pub(super) fn wake_fronts(&mut self) {
         let mut fronts = vec![];
-        for line in self.lines.values() {
-            fronts.extend(line.iter().take(FRONT).map(|(_, _, uid)| uid.clone()));
-            self.needs_sweep |= line.iter().nth(FRONT).is_some();
+        for (_, lane) in self.lines.values().flat_map(Line::lanes) {
+            fronts.extend(lane.iter().take(FRONT).map(|(_, _, uid)| uid.clone()));
+            self.needs_sweep |= lane.iter().nth(FRONT).is_some();
         }
         fronts.iter().for_each(|uid| self.wake(uid));
     }
 
-    /// Wakes the workload behind `uid` in its line.
+    /// Wakes the workload behind `uid` in its lane, and the first of the next other lane.
     pub(super) fn wake_next(&mut self, uid: &PodUid) {
         let waiting = self.all.get(uid);
-        let next = waiting.and_then(|it| self.lines.get(&it.line()?)?.next(&it.rank()));
+        let next = waiting.and_then(|it| {
+            self.lines
+                .get(&it.line()?)?
+                .lane(it.queue)?
+                .next(&it.rank())
+        });
         if let Some((_, _, next)) = next.cloned() {
             self.wake(&next);
         }
+        self.wake_other_lane(uid);
     }
 
     /// Wakes the first workload behind `uid` that may fit although `uid` was refused.
@@ -304,20 +392,25 @@ impl Backlog {
                 continue;
             };
             line.reopen_gaps();
-            let front = line.iter().take(FRONT).map(|(_, _, uid)| uid);
+            let line = &self.lines[&key];
+            let Some(lane) = self.next_lane(line, None) else {
+                continue;
+            };
+            let length = self.all[&lane.first().2].front();
+            let front = lane.iter().take(length).map(|(_, _, uid)| uid);
             helped.extend(
                 front
                     .filter(|uid| self.all[*uid].may_gain_from(event, scheduler))
                     .cloned(),
             );
 
-            if let Some((_, _, behind)) = line.iter().nth(FRONT) {
-                self.needs_sweep = true;
-                // The hints for the front do not hold for smaller requests.
-                if may_add_room && !line.is_uniform() {
-                    helped.push(behind.clone());
-                }
+            let behind = lane.iter().nth(length);
+            let has_more = behind.is_some() || line.lanes().len() > 1;
+            // The hints for the front do not hold for smaller requests.
+            if has_more && may_add_room && !line.is_uniform() {
+                helped.push(behind.unwrap_or(lane.first()).2.clone());
             }
+            self.needs_sweep |= has_more;
         }
         helped.iter().for_each(|uid| self.wake(uid));
     }
@@ -332,10 +425,19 @@ impl Backlog {
         let line = self.lines.get_mut(&waiting.line()?)?;
         let rank = waiting.rank();
         // A successor that is ready continues the search after its own attempt.
-        if line.is_uniform() || self.ready.contains(line.next(&rank)?) {
+        let next = line.lane(waiting.queue).and_then(|lane| lane.next(&rank));
+        let is_last = next.is_none() && line.lanes().len() == 1;
+        if line.is_uniform()
+            || is_last
+            || next.is_some_and(|it| self.ready.contains(waiting.queue, it))
+        {
             return None;
         }
-        line.next_fitting(&rank, &waiting.pod.requests, &rooms.gaps(&waiting.pod))
+
+        let gaps = rooms.gaps(&waiting.pod);
+        let firsts = line.next_fitting((waiting.queue, &rank), &waiting.pod.requests, &gaps);
+        let firsts = firsts.iter().map(|(queue, rank)| (*queue, rank));
+        self.first_admitted(firsts).map(|(_, rank)| rank.clone())
     }
 
     fn next_sweep(&self) -> Option<MonotonicTime> {
@@ -369,7 +471,7 @@ impl Backlog {
         if let Some(key) = waiting.line()
             && let Some(line) = self.lines.get_mut(&key)
         {
-            line.remove(&rank);
+            line.remove(waiting.queue, &rank);
             if line.is_empty() {
                 self.lines.remove(&key);
                 self.reach.remove(key);
@@ -379,7 +481,7 @@ impl Backlog {
         let timer = (waiting.due, uid.clone());
         self.resting.remove(&timer);
         self.backing_off.remove(&timer);
-        self.ready.remove(&rank);
+        self.ready.remove(waiting.queue, &rank);
     }
 }
 

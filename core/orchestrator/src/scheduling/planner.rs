@@ -2,25 +2,29 @@
 
 mod claims;
 mod decisions;
+mod gangs;
 mod labels;
 mod reservations;
+mod resizes;
 mod restraints;
+mod workloads;
 
 pub(crate) use restraints::Restraint;
 
 use super::{
-    Demand, Fault, Host, SUPERVISOR_GATE, Supervisor, Workload,
-    affinity::resolve_namespaces,
+    Fault, Host, SeatGang, Supervisor, Workload,
     backlog::Backlog,
     notes::{Notes, Unsaved},
     overtaking::Overtaking,
+    queues::Obstacle,
     rooms::{Room, Rooms, Use},
 };
 use crate::{Record, panics::guarded};
 use claims::Claims;
+use gangs::Gangs;
 use labels::Labels;
 use luthier_core::Delta;
-use luthier_env::{HashMap, MonotonicTime};
+use luthier_env::{HashMap, HashSet, MonotonicTime};
 use luthier_sched::{Event, NodeInfo, PodInfo, PodUid, Resources, Scheduler};
 use luthier_store::Revision;
 use reservations::Reserved;
@@ -32,11 +36,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 const MAX_PLAN_WRITES: usize = 64;
 /// The delay before a workload whose host is gone is unbound again after a failure.
 const UNBIND_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// An amount that fills any host, and of which thousands can be summed.
-const UNKNOWN_REQUEST: i64 = 1 << 45;
 
 pub(super) struct Planner<W> {
     pub(super) supervisor: Option<Supervisor<W>>,
+    pub(super) seat_gang: SeatGang<W>,
     pub(super) overtaking: Overtaking,
     pub(super) unsaved: Unsaved,
     rooms: Rooms,
@@ -45,6 +48,7 @@ pub(super) struct Planner<W> {
     known: HashMap<PodUid, Known<W>>,
     /// The preemptors whose victims are stopping. A new leader finds the same victims again.
     claims: Claims,
+    gangs: Gangs,
     reserved: Option<Reserved>,
     restraints: Restraints,
     labels: Labels,
@@ -52,12 +56,21 @@ pub(super) struct Planner<W> {
     orphans: BTreeMap<PodUid, MonotonicTime>,
     /// The revision at which each host was created.
     hosts: BTreeMap<String, Revision>,
+    /// The workloads that have a write in the current plan, so that another would conflict.
+    written: HashSet<PodUid>,
 }
 
 struct Known<W> {
     record: Arc<Record<W>>,
     /// The reason why it has no description.
     fault: Option<Box<Fault>>,
+    /// The reason why it has no queue.
+    obstacle: Option<Box<Obstacle>>,
+    /// The key of the gang in which it waits.
+    gang: Option<Arc<str>>,
+    /// Whether it waits for other room on the host that it has.
+    is_resizing: bool,
+    needs_current_host: bool,
     stopping_on: Box<[String]>,
     avoided: Box<[String]>,
     last_failed_on: Option<Box<str>>,
@@ -78,12 +91,12 @@ pub(super) struct Plan<W> {
 
 /// Changes of workloads that are applied together or not at all.
 pub(super) struct Write<W> {
-    /// The current records and their new values: first the subject, then its victims.
+    /// The current records and their new values: first the subject, then its victims or its gang.
     pub(super) updates: Vec<(Arc<Record<W>>, W)>,
     /// A host and the revision at which it must have been created, or 0 if it must not exist.
     pub(super) host: Option<(String, Revision)>,
-    /// The subject's pod and the room that was taken for it, if the write binds it.
-    reserved: Option<(Arc<PodInfo>, Use)>,
+    /// Each pod that the write binds, with the room that was taken for it and its host.
+    reserved: Vec<(Arc<PodInfo>, Use, String)>,
 }
 
 impl<W> Write<W> {
@@ -96,18 +109,28 @@ impl<W: Workload> Planner<W> {
     pub(super) fn new(scheduler: Box<dyn Scheduler>) -> Self {
         Self {
             supervisor: None,
+            seat_gang: |_| {},
             overtaking: Overtaking::unlimited(),
             unsaved: Unsaved::default(),
             rooms: Rooms::new(scheduler),
             backlog: Backlog::default(),
             known: HashMap::default(),
             claims: Claims::default(),
+            gangs: Gangs::default(),
             reserved: None,
             restraints: Restraints::default(),
             labels: Labels::default(),
             orphans: BTreeMap::new(),
             hosts: BTreeMap::new(),
+            written: HashSet::default(),
         }
+    }
+
+    /// Declares the queues. It must precede all changes.
+    #[cfg(feature = "fleet")]
+    pub(super) fn set_queues(&mut self, rules: super::QueueRules) {
+        self.backlog.queues = super::queues::Queues::new(rules);
+        self.rooms.charges = (!self.backlog.queues.is_empty()).then(Vec::new);
     }
 
     /// Continues where the last leader has ended. It must precede all changes.
@@ -138,6 +161,10 @@ impl<W: Workload> Planner<W> {
                 if self.supervisor.is_some() {
                     self.labels.host_seen(&new, &mut self.unsaved);
                 }
+                let capacity = old.as_ref().map(|old| &old.allocatable);
+                self.backlog
+                    .queues
+                    .set_capacity(capacity, Some(&new.allocatable));
                 let node = cluster.set_node(new.clone());
                 if !self.orphans.is_empty() {
                     for pod in cluster.pods(node) {
@@ -153,6 +180,9 @@ impl<W: Workload> Planner<W> {
                 let Some(old) = info(record.name()) else {
                     return;
                 };
+                self.backlog
+                    .queues
+                    .set_capacity(Some(&old.allocatable), None);
                 self.hosts.remove(record.name());
                 self.labels.host_gone(record.name());
                 self.restraints.host_gone(record.name());
@@ -171,111 +201,11 @@ impl<W: Workload> Planner<W> {
 
     /// Ends the reservation and the claims on a host that has changed.
     fn forget_promises(&mut self, host: &str) {
-        if self.reserved.as_ref().is_some_and(|it| it.host == host) {
+        if self.reserved.as_ref().is_some_and(|it| it.is_on(host)) {
             self.end_reservation();
         }
         self.reopen_claims(host);
         self.claims.remove_host(host);
-    }
-
-    pub(super) fn workload_changed(&mut self, now: MonotonicTime, delta: Delta<Record<W>>) {
-        let (demand, record) = match delta {
-            Delta::Upsert { new, .. } => (
-                self.supervisor.unwrap_or(plain_demand)(new.value(), new.name()),
-                new,
-            ),
-            Delta::Delete(gone) => (None, gone),
-            _ => return,
-        };
-        let uid = PodUid(record.name().into());
-        // The maps and the pod share one copy of the name.
-        let (uid, former) = match self.known.remove_entry(&uid) {
-            Some((uid, former)) => (uid, Some(former)),
-            None => (uid, None),
-        };
-        // No record says when a run was bound. It was not before its workload was created.
-        let since = former
-            .as_ref()
-            .map_or(record.kv.created, |_| record.revision());
-        self.rooms.latest = self.rooms.latest.max(record.revision());
-        let is_active = demand.is_some() && !record.is_finished();
-        let host = record.host().filter(|_| is_active);
-
-        // Free the rooms that it has left.
-        for left in former.iter().flat_map(|former| &former.stopping_on) {
-            if !demand
-                .as_ref()
-                .is_some_and(|it| it.stopping_on.contains(left))
-            {
-                self.release(&Use::Stopping(left.clone()).uid(&uid));
-            }
-        }
-        if self.rooms.host(&uid) != host {
-            self.release(&uid);
-        }
-        self.orphans.remove(&uid);
-        let Some(demand) = demand else {
-            return self.dequeue(&uid);
-        };
-
-        let (mut pod, fault) = match demand.pod {
-            Ok(pod) if self.supervisor.is_some() => (resolve_namespaces(pod), None),
-            Ok(pod) => (pod, None),
-            Err(fault) => (
-                self.stand_in(&uid, demand.last_requests),
-                Some(Box::new(fault)),
-            ),
-        };
-        if pod.name == uid.0 {
-            pod.name = uid.0.clone();
-        }
-        let pod = Arc::new(pod.with_uid(uid.0.clone()));
-        for host in &demand.stopping_on {
-            // A preemptor prefers it to any healthy victim, unless it may never stop.
-            let is_stuck = demand.stuck_on.contains(host);
-            let priority = if is_stuck { i32::MAX } else { i32::MIN };
-            let earlier = demand.stopping_as.iter().find(|(on, _)| on == host);
-            let run = resolve_namespaces(PodInfo::clone(earlier.map_or(&pod, |(_, pod)| pod)))
-                .with_uid(record.name())
-                .with_priority(priority)
-                .with_terminating(true);
-            self.occupy(&Arc::new(run), Use::Stopping(host.clone()), host, since);
-            if is_stuck {
-                self.reopen_claims(host);
-            }
-        }
-        if let Some(host) = host {
-            self.occupy(&pod, Use::Bound, host, since);
-            if self.supervisor.is_none() && !self.hosts.contains_key(host) {
-                self.orphans.insert(uid.clone(), now);
-            }
-        }
-
-        let seeks_host = host.is_none() || (!demand.avoided.is_empty() && fault.is_none());
-        let is_unchanged = self.backlog.get(&uid) == Some(&pod)
-            && former.is_some_and(|it| {
-                *it.avoided == *demand.avoided && it.record.kv.created == record.kv.created
-            });
-        if !is_active || !seeks_host || !pod.gates.is_empty() {
-            self.dequeue(&uid);
-            // Its attempt only names the gates in its message.
-            let is_held = pod.gates.iter().any(|gate| &**gate == SUPERVISOR_GATE);
-            if is_active && host.is_none() && !is_held && self.supervisor.is_some() {
-                self.backlog.put(pod, record.kv.created, &[]);
-            }
-        } else if !is_unchanged {
-            self.end_reservation_of(&uid);
-            self.backlog.put(pod, record.kv.created, &demand.avoided);
-        }
-        let known = Known {
-            record,
-            fault,
-            stopping_on: demand.stopping_on.into(),
-            avoided: demand.avoided.into(),
-            last_failed_on: demand.last_failed_on.map(Into::into),
-            next_search: MonotonicTime::default(),
-        };
-        self.known.insert(uid, known);
     }
 
     /// Returns whether the workload waits for a host, or is bound to a missing one.
@@ -305,8 +235,16 @@ impl<W: Workload> Planner<W> {
             return Some(plan);
         }
 
-        let mut next = Some(self.backlog.pop(now)?);
+        if earlier_writes == 0 {
+            self.written.clear();
+        }
+        let mut next = Some(self.pop(now)?);
         while let Some(pod) = next {
+            if self.written.contains(&pod.uid) {
+                self.backlog.defer(&pod.uid);
+                break;
+            }
+            let former_writes = plan.writes.len();
             // Its own claim must not stand in its way.
             let claimed = self.vacate(&Use::Claimed.uid(&pod.uid));
             let holder = self.holder().cloned();
@@ -315,10 +253,13 @@ impl<W: Workload> Planner<W> {
             if let Err(cause) = result.unwrap_or_else(|panic| Err(panic.into())) {
                 self.backlog.failed(now, &pod.uid);
                 let explained = guarded("the workload", || {
-                    self.explain(&pod.uid, &[cause.to_string()])
+                    self.explain_all(&pod.uid, &[cause.to_string()])
                 });
                 plan.writes.extend(explained.unwrap_or_default());
                 plan.errors.push((pod.uid.0.to_string(), cause));
+            }
+            if plan.writes.len() > former_writes {
+                self.written.insert(pod.uid.clone());
             }
             if let Some((host, old)) = claimed
                 && self.rooms.get(&old.pod.uid).map(|new| new.node) != Some(old.node)
@@ -339,7 +280,7 @@ impl<W: Workload> Planner<W> {
             let has_victims = plan
                 .writes
                 .last()
-                .is_some_and(|write| write.updates.len() > 1);
+                .is_some_and(|write| write.updates.len() > write.reserved.len().max(1));
             if has_victims || earlier_writes + plan.writes.len() >= MAX_PLAN_WRITES {
                 break;
             }
@@ -347,13 +288,13 @@ impl<W: Workload> Planner<W> {
                 plan.is_interrupted = true;
                 break;
             }
-            next = self.backlog.pop(now);
+            next = self.pop(now);
         }
         Some(plan)
     }
 
     pub(super) fn applied(&mut self, write: &Write<W>) {
-        if let (Some((pod, _)), Some((host, _))) = (&write.reserved, &write.host) {
+        for (pod, _, host) in &write.reserved {
             self.backlog.remove(&pod.uid);
             self.placed(&pod.uid);
             self.notify(&Event::PodPlaced(pod.clone()), host);
@@ -361,7 +302,7 @@ impl<W: Workload> Planner<W> {
     }
 
     pub(super) fn failed(&mut self, now: MonotonicTime, write: &Write<W>) {
-        if let Some((pod, usage)) = &write.reserved {
+        for (pod, usage, _) in &write.reserved {
             self.release(&usage.uid(&pod.uid));
         }
         self.backlog.failed(now, &PodUid(write.name().into()));
@@ -391,22 +332,11 @@ impl<W: Workload> Planner<W> {
                 writes.push(Write {
                     updates: vec![with_host(record, None)],
                     host: Some((host.to_owned(), Revision(0))),
-                    reserved: None,
+                    reserved: vec![],
                 });
             }
         }
         writes
-    }
-
-    /// Returns the pod of a workload without a description. Nothing preempts it, because it could
-    /// not be placed again.
-    fn stand_in(&self, uid: &PodUid, requests: Option<Resources>) -> PodInfo {
-        let requests = requests
-            .or_else(|| Some(self.rooms.get(uid)?.pod.requests.clone()))
-            .unwrap_or_else(|| Resources::new(UNKNOWN_REQUEST, UNKNOWN_REQUEST));
-        PodInfo::new(uid.0.clone())
-            .with_requests(requests)
-            .with_priority(i32::MAX)
     }
 
     fn dequeue(&mut self, uid: &PodUid) {
@@ -448,21 +378,28 @@ impl<W: Workload> Planner<W> {
     }
 
     fn notify(&mut self, event: &Event, host: &str) {
+        self.count_charges();
         self.backlog.event(event, host, &*self.rooms.scheduler);
-    }
-}
 
-fn plain_demand<W: Workload>(workload: &W, name: &str) -> Option<Demand> {
-    (!workload.is_finished()).then(|| Demand {
-        pod: guarded("describe", || workload.describe(PodInfo::new(name)))
-            .map_err(Fault::undescribed),
-        last_requests: None,
-        stopping_on: vec![],
-        stuck_on: vec![],
-        stopping_as: vec![],
-        avoided: vec![],
-        last_failed_on: None,
-    })
+        // Its lane may not be the next, and the others cannot use its room.
+        if let Some(reserved) = self.reserved.as_ref().filter(|it| it.is_on(host))
+            && !matches!(event, Event::PodPlaced(_))
+        {
+            self.backlog.wake(&reserved.holder);
+        }
+    }
+
+    fn pop(&mut self, now: MonotonicTime) -> Option<Arc<PodInfo>> {
+        self.count_charges();
+        self.backlog.pop(now)
+    }
+
+    /// Brings the queues up to date with the rooms.
+    fn count_charges(&mut self) {
+        for charge in self.rooms.charges.iter_mut().flat_map(|it| it.drain(..)) {
+            self.backlog.queues.charge(charge);
+        }
+    }
 }
 
 fn describe_host<H: Host>(record: &Record<H>) -> NodeInfo {

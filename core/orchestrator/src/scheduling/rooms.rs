@@ -49,7 +49,17 @@ pub(super) struct Room {
     fault: Option<Box<Panicked>>,
 }
 
+/// A room that was taken or freed, and that counts for a queue.
+pub(super) struct Charge {
+    pub(super) owner: PodUid,
+    pub(super) room: PodUid,
+    /// They are `None` if it was freed.
+    pub(super) requests: Option<Resources>,
+}
+
 pub(super) struct Rooms {
+    /// The changes that the queues have yet to count, if there are queues.
+    pub(super) charges: Option<Vec<Charge>>,
     pub(super) scheduler: Box<dyn Scheduler>,
     pub(super) cluster: Snapshot,
     taken: HashMap<PodUid, Room>,
@@ -66,6 +76,7 @@ pub(super) struct Rooms {
 impl Rooms {
     pub(super) fn new(scheduler: Box<dyn Scheduler>) -> Self {
         Self {
+            charges: None,
             scheduler,
             cluster: Snapshot::default(),
             taken: HashMap::default(),
@@ -120,17 +131,16 @@ impl Rooms {
             }
         }
         self.count(&pod, node, since, 1);
-        self.taken.insert(
-            pod.uid.clone(),
-            Room {
-                owner,
-                usage,
-                pod,
-                node,
-                since,
-                fault,
-            },
-        );
+        let room = Room {
+            owner,
+            usage,
+            pod,
+            node,
+            since,
+            fault,
+        };
+        self.charge(&room, true);
+        self.taken.insert(room.pod.uid.clone(), room);
         Some(event)
     }
 
@@ -158,6 +168,7 @@ impl Rooms {
             self.cluster.remove_pod(uid, room.node);
         }
         self.count(&room.pod, room.node, room.since, -1);
+        self.charge(&room, false);
         Some(room)
     }
 
@@ -191,6 +202,15 @@ impl Rooms {
             free.pods -= lasting.pods;
         }
         free.pods > 0 && missing_share(&pod.requests, &free) == 0
+    }
+
+    /// Returns whether the host of the room `uid` would hold `pod` in its place.
+    pub(super) fn holds_instead(&self, pod: &PodInfo, uid: &PodUid) -> bool {
+        let gap = self.get(uid).and_then(|room| {
+            let yielded = room.pod.requests.clone().with_pods(1);
+            self.gap(pod, room.node, &yielded)
+        });
+        gap.is_some_and(|gap| missing_share(&pod.requests, &gap) == 0)
     }
 
     /// Returns the largest share of a request of `pod` that `node` lacks now.
@@ -247,6 +267,18 @@ impl Rooms {
         Some(gap)
     }
 
+    fn charge(&mut self, room: &Room, is_taken: bool) {
+        if let Some(charges) = &mut self.charges
+            && room.usage != Use::Reserved
+        {
+            charges.push(Charge {
+                owner: room.owner.clone(),
+                room: room.pod.uid.clone(),
+                requests: is_taken.then(|| room.pod.requests.clone()),
+            });
+        }
+    }
+
     fn count(&mut self, pod: &PodInfo, node: NodeId, since: Revision, sign: i64) {
         add_load(&mut self.loads, (pod.priority, node), pod, sign);
         if Some(since) <= self.lasting {
@@ -282,8 +314,19 @@ fn missing_share(requests: &Resources, free: &Resources) -> i128 {
     shares.max().unwrap_or(0)
 }
 
+/// Raises each of `amounts` to at least that of `other`.
+pub(crate) fn cover(amounts: &mut Resources, other: &Resources) {
+    amounts.cpu = amounts.cpu.max(other.cpu);
+    amounts.memory = amounts.memory.max(other.memory);
+    amounts.ephemeral_storage = amounts.ephemeral_storage.max(other.ephemeral_storage);
+    for (name, amount) in &other.others {
+        let own = amounts.others.entry(name.clone()).or_default();
+        *own = (*own).max(*amount);
+    }
+}
+
 /// Adds or subtracts amounts. They are the user's, and wrap so that each addition can be undone.
-fn add(sum: &mut Resources, amounts: &Resources, sign: i64) {
+pub(super) fn add(sum: &mut Resources, amounts: &Resources, sign: i64) {
     let apply = |sum: &mut i64, amount: i64| *sum = sum.wrapping_add(amount.wrapping_mul(sign));
     apply(&mut sum.cpu, amounts.cpu);
     apply(&mut sum.memory, amounts.memory);

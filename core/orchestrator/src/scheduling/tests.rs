@@ -3,6 +3,7 @@
 use super::*;
 use luthier_core::{Options, Runner};
 use luthier_env::Cancel;
+use luthier_sched::Resources;
 use luthier_sched::{
     Decision, Event, Explanation, Framework, NodeSelector, Rejection, Snapshot, plugins,
 };
@@ -261,13 +262,8 @@ async fn freed_room_concerns_only_the_selectors_that_match_its_host() {
 /// Describes a job that takes room on the host that it has left, until it is deleted.
 fn slow_to_stop(job: &Job, name: &str) -> Option<Demand> {
     Some(Demand {
-        pod: Ok(job.describe(PodInfo::new(name))),
-        last_requests: None,
         stopping_on: Vec::from_iter(job.left.clone()),
-        stuck_on: vec![],
-        stopping_as: vec![],
-        avoided: vec![],
-        last_failed_on: None,
+        ..Demand::new(Ok(job.describe(PodInfo::new(name))))
     })
 }
 

@@ -5,6 +5,7 @@ mod threads;
 
 use crate::fleet::{
     driver::{Driver, DriverError},
+    run::Run,
     stream::Stream,
     work::{Spec, State},
 };
@@ -86,12 +87,28 @@ impl<W> Confined<W> {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl<W: Spec> Driver<W> for Confined<W> {
     async fn start(&self, id: &str, spec: &W) -> Result<(), DriverError> {
+        self.start_run(&Run::new(id), spec).await
+    }
+
+    async fn start_run(&self, run: &Run, spec: &W) -> Result<(), DriverError> {
+        let own = run.clone();
         let spec = spec.clone();
+        self.alone(run.id(), |driver, _| async move {
+            driver.start_run(&own, &spec).await
+        })
+        .await
+    }
+
+    async fn release(&self, place: &str) -> Result<(), DriverError> {
+        // A run may have the same ID.
+        let subject = format!("place {place}");
+        let place = place.to_owned();
         self.alone(
-            id,
-            |driver, id| async move { driver.start(&id, &spec).await },
+            &subject,
+            |driver, _| async move { driver.release(&place).await },
         )
         .await
     }

@@ -2,13 +2,12 @@
 //!
 //! Servers send the time that is left, so the agent's clock need not agree with theirs.
 
-use super::state_file::StateFile;
+use super::{state_file::StateFile, turn::Turn};
 use crate::fleet::{
-    driver::DriverError,
     policy::{Policy, Time},
     work::State,
 };
-use luthier_env::{Cancel, Disk, Env, Impact, MonotonicTime, lock};
+use luthier_env::{Disk, Env, Impact, MonotonicTime, lock};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,10 +51,7 @@ struct Deadline {
     phase: Phase,
     /// Whether the last list that succeeded has shown the run's exit.
     has_exited: bool,
-    /// Interrupts the run's start or update.
-    passed: Cancel,
-    /// Held during each call of the driver for the run.
-    turn: Arc<futures::lock::Mutex<()>>,
+    turn: Turn,
 }
 
 #[derive(PartialEq)]
@@ -89,7 +85,7 @@ impl Deadlines {
             let mut run = Deadline::new(env.now() + at.left(env.wall()));
             if saved.stopping.contains(&id) {
                 run.phase = Phase::Stopping(State::Starting);
-                run.passed.cancel();
+                run.turn.passed.cancel();
             }
             (id, run)
         });
@@ -112,7 +108,7 @@ impl Deadlines {
         ) {
             (None, None) => return,
             (None, Some(at)) => drop(runs.insert(id.to_owned(), Deadline::new(at))),
-            (Some(run), _) if run.passed.is_cancelled() => return,
+            (Some(run), _) if run.turn.passed.is_cancelled() => return,
             (Some(_), None) => drop(runs.remove(id)),
             (Some(run), Some(at)) if run.at.max(at) - run.at.min(at) < TOLERANCE => return,
             (Some(run), Some(at)) => {
@@ -177,7 +173,7 @@ impl Deadlines {
             return false;
         };
         run.phase = Phase::Stopping(state);
-        run.passed.cancel();
+        run.turn.passed.cancel();
         true
     }
 
@@ -192,7 +188,9 @@ impl Deadlines {
     /// Returns the runs that are being stopped at their deadline, or were.
     pub(super) fn stopping(&self) -> BTreeSet<String> {
         let runs = lock(&self.runs);
-        let stopping = runs.iter().filter(|(_, run)| run.passed.is_cancelled());
+        let stopping = runs
+            .iter()
+            .filter(|(_, run)| run.turn.passed.is_cancelled());
         stopping.map(|(id, _)| id.clone()).collect()
     }
 
@@ -200,7 +198,7 @@ impl Deadlines {
     pub(super) fn is_reached(&self, id: &str) -> bool {
         lock(&self.runs)
             .get(id)
-            .is_some_and(|run| run.passed.is_cancelled() || run.at <= self.env.now() + LAG)
+            .is_some_and(|run| run.turn.passed.is_cancelled() || run.at <= self.env.now() + LAG)
     }
 
     pub(super) fn end_stop(&self, id: &str) {
@@ -213,7 +211,7 @@ impl Deadlines {
     pub(super) fn has_passed(&self, id: &str) -> bool {
         lock(&self.runs)
             .get(id)
-            .is_some_and(|run| run.passed.is_cancelled())
+            .is_some_and(|run| run.turn.passed.is_cancelled())
     }
 
     /// Notes the exits in a list of the driver, and adds the runs that are stopped at their deadline.
@@ -229,30 +227,8 @@ impl Deadlines {
         }
     }
 
-    /// Makes a call for a run once no other is under way.
-    pub(super) async fn in_turn<T>(&self, id: &str, call: impl Future<Output = T>) -> T {
-        let turn = lock(&self.runs).get(id).map(|run| run.turn.clone());
-        let _held = match &turn {
-            Some(turn) => Some(turn.lock().await),
-            None => None,
-        };
-        call.await
-    }
-
-    /// Makes a call for a run in turn, and drops it at the deadline.
-    pub(super) async fn in_time<T>(
-        &self,
-        id: &str,
-        call: impl Future<Output = Result<T, DriverError>>,
-    ) -> Result<T, DriverError> {
-        let passed = lock(&self.runs).get(id).map(|run| run.passed.clone());
-        let Some(passed) = passed else {
-            return call.await;
-        };
-        luthier_env::select! {
-            () = passed.cancelled() => Err("the deadline has passed".into()),
-            result = self.in_turn(id, call) => result,
-        }
+    pub(super) fn turn(&self, id: &str) -> Option<Turn> {
+        lock(&self.runs).get(id).map(|run| run.turn.clone())
     }
 
     pub(super) async fn keep_saved(&self) -> Infallible {
@@ -297,8 +273,7 @@ impl Deadline {
             at,
             phase: Phase::Waiting,
             has_exited: false,
-            passed: Cancel::new(),
-            turn: Arc::default(),
+            turn: Turn::default(),
         }
     }
 }

@@ -1,14 +1,24 @@
 //! The steps of runs: each reports one to the servers, and applies the verdict through the driver.
 
+mod lapses;
 mod overdue;
 
-use super::{assigned::Assigned, deadlines::Deadlines, reporter::Reporter, versions::Versions};
+use super::{
+    assigned::Assigned,
+    deadlines::Deadlines,
+    leases::Leases,
+    reporter::Reporter,
+    turn::{in_time, in_turn},
+    versions::Versions,
+};
 use crate::fleet::{
     connection::Connection,
     detail::Detail,
     driver::{Driver, DriverError},
     error::{Error, ErrorKind, Result},
-    protocol::{Assignments, Observation, Process, Report, Verdict},
+    names::RunId,
+    protocol::{Assignments, Observation, Process, Report, Terms, Verdict},
+    run::Run,
     spec::{self, Json},
     work::{Spec, State, bounded_message},
 };
@@ -60,6 +70,7 @@ pub(super) struct Runs<W> {
     sequence: AtomicU64,
     deadlines: Deadlines,
     versions: Versions,
+    leases: Leases,
     /// The listed runs whose stop has failed. A server of an earlier release does not record its
     /// verdict, so another could take such a run back, and record an exit that the stop has caused.
     half_stopped: Mutex<BTreeSet<String>>,
@@ -96,6 +107,7 @@ impl<W: Spec> Runs<W> {
         start_timeout: Duration,
         deadlines: Deadlines,
         versions: Versions,
+        leases: Leases,
     ) -> Arc<Self> {
         Arc::new(Self {
             env: connection.machine.env.clone(),
@@ -107,6 +119,7 @@ impl<W: Spec> Runs<W> {
             start_timeout,
             deadlines,
             versions,
+            leases,
             half_stopped: Mutex::default(),
             sequence: AtomicU64::new(1),
             starts: Semaphore::new(MAX_STARTS_IN_FLIGHT),
@@ -172,18 +185,29 @@ impl<W: Spec> Runs<W> {
         state: State,
         detail: Option<Detail>,
     ) -> Result<Progress> {
+        let sent = self.leases.now();
         let verdict = if self.has_failed_to_stop(id) {
             Verdict::Stop
+        } else if self.leases.has_lapsed(id) {
+            self.report(id, Observation::Lapsed).await?
         } else {
             let report = self.new_report(id, Observation::Listed(state), detail);
             self.send(report).await?
         };
-        match verdict {
+        let start = match verdict {
             Verdict::Keep | Verdict::Timed(..) => return Ok(Progress::Settled),
             Verdict::Update(version, spec) => return self.update(id, version, &spec).await,
-            Verdict::Start(spec) => match self.start(id, &spec).await {
+            Verdict::Release(number) => return Box::pin(self.release(id, number)).await,
+            Verdict::Start(spec) => Some((Terms::default(), spec)),
+            Verdict::StartWith(terms, spec) => Some((*terms, spec)),
+            Verdict::Stop => None,
+        };
+        if let Some((terms, spec)) = start {
+            match self.start(id, &spec, terms, sent).await {
                 Start::Returned => return Ok(Progress::Acted),
                 Start::Unwanted => {}
+                // The next step reports the lapse, which is no failure of the work or the machine.
+                Start::Failed { error, .. } if self.leases.has_lapsed(id) => return Err(error),
                 Start::Failed {
                     error,
                     has_timed_out,
@@ -194,8 +218,7 @@ impl<W: Spec> Runs<W> {
                     self.send(report).await?;
                     return Err(error);
                 }
-            },
-            Verdict::Stop => {}
+            }
         }
 
         let stopped = luthier_env::select! {
@@ -212,8 +235,28 @@ impl<W: Spec> Runs<W> {
         }
         self.deadlines.forget(id);
         self.versions.forget(id);
+        self.leases.forget(id).await;
         self.report(id, Observation::Stopped).await?;
         Ok(Progress::Stopped)
+    }
+
+    /// Releases the place of this number, of the work for which `id` is assigned.
+    async fn release(&self, id: &str, number: u64) -> Result<Progress> {
+        let place = place_id(id, number);
+        let release = async {
+            // The servers count a run as stopped once its lease has ended.
+            let listed = self.list().await?;
+            if let Some(run) = listed.keys().find(|run| place_id(run, number) == place) {
+                return Err(format!("the run {run} has yet to stop").into());
+            }
+            self.driver.release(&place).await
+        };
+        let result = self.drive("release", &place, ACTION_TIMEOUT, release).await;
+
+        let outcome = result.as_ref().copied().map_err(Error::cause);
+        self.report(id, Observation::Released(number, outcome))
+            .await?;
+        result.map(|()| Progress::Stopped)
     }
 
     async fn report(&self, id: &str, observation: Observation) -> Result<Verdict<Json>> {
@@ -242,6 +285,7 @@ impl<W: Spec> Runs<W> {
             exit_message: exit_message.as_deref().map(bounded_message),
             detail: detail.map(Detail::bounded),
             takes_updates: true,
+            takes_terms: true,
             updated_to: self.versions.get(id),
             is_past_deadline: self.deadlines.is_reached(id),
             blames_machine,
@@ -270,7 +314,7 @@ impl<W: Spec> Runs<W> {
     }
 
     async fn update(&self, id: &str, version: u64, spec: &Json) -> Result<Progress> {
-        let update = self.deadlines.in_time(id, async {
+        let update = self.in_time(id, async {
             match spec::decode::<W>(spec) {
                 Ok(spec) => {
                     self.versions.record(id, version).await?;
@@ -288,12 +332,22 @@ impl<W: Spec> Runs<W> {
         result.map(|_| Progress::Acted)
     }
 
-    async fn start(&self, id: &str, spec: &Json) -> Start {
+    /// Starts a run on the verdict for a report that was `sent` at this time of the leases' clock.
+    async fn start(&self, id: &str, spec: &Json, terms: Terms, sent: Duration) -> Start {
         let spec = match spec::decode::<W>(spec) {
             Ok(spec) => spec,
             Err(cause) => {
                 return Start::Failed {
                     error: Error::new(ErrorKind::Invalid, "start", id, cause),
+                    has_timed_out: false,
+                };
+            }
+        };
+        let run = match self.prepare(id, terms, sent).await {
+            Ok(run) => run,
+            Err(error) => {
+                return Start::Failed {
+                    error,
                     has_timed_out: false,
                 };
             }
@@ -310,9 +364,7 @@ impl<W: Spec> Runs<W> {
         };
 
         let began = self.env.now();
-        let start = self
-            .deadlines
-            .in_time(id, async { self.driver.start(id, &spec).await });
+        let start = self.in_time(id, async { self.driver.start_run(&run, &spec).await });
         let mut start = pin!(self.drive("start", id, self.start_timeout, start));
         luthier_env::select! {
             result = &mut start => {
@@ -329,6 +381,37 @@ impl<W: Spec> Runs<W> {
         // The run is stopped whatever the result.
         let _ = self.env.timeout(CANCEL_GRACE, start).await;
         Start::Unwanted
+    }
+
+    async fn prepare(&self, id: &str, terms: Terms, sent: Duration) -> Result<Run> {
+        let lease = match terms.lease {
+            Some(length) => {
+                let granted = Box::pin(self.leases.grant(id, sent, length)).await;
+                Some(granted.map_err(|e| Error::new(ErrorKind::Failed, "start", id, e))?)
+            }
+            None => None,
+        };
+        Ok(Run {
+            id: id.to_owned(),
+            fence: terms.fence,
+            place: terms.place.map(|number| place_id(id, number)),
+            lease,
+            peers: terms.peers,
+        })
+    }
+
+    /// Makes a call for a run, and drops it at the run's deadline or at the end of its lease.
+    async fn in_time<T>(
+        &self,
+        id: &str,
+        call: impl Future<Output = Result<T, DriverError>>,
+    ) -> Result<T, DriverError> {
+        const LAPSED: &str = "the lease has ended";
+        if self.leases.has_lapsed(id) {
+            return Err(LAPSED.into());
+        }
+        let call = in_time(self.leases.turn(id), LAPSED, Box::pin(call));
+        in_time(self.deadlines.turn(id), "the deadline has passed", call).await
     }
 
     /// Waits for the verdict to stop a run that is starting. The assignments only prompt the report.
@@ -350,9 +433,8 @@ impl<W: Spec> Runs<W> {
     }
 
     async fn stop(&self, id: &str) -> Result<()> {
-        let stop = self
-            .deadlines
-            .in_turn(id, async { self.driver.stop(id).await });
+        let stop = in_turn(self.leases.turn(id), async { self.driver.stop(id).await });
+        let stop = in_turn(self.deadlines.turn(id), stop);
         self.drive("stop", id, ACTION_TIMEOUT, stop).await
     }
 
@@ -361,6 +443,7 @@ impl<W: Spec> Runs<W> {
         let mut listed = self.drive("list", "the runs", LIST_TIMEOUT, list).await?;
         self.versions.adopt(&listed);
         self.deadlines.amend(&mut listed);
+        self.leases.amend(&mut listed);
         lock(&self.half_stopped).retain(|id| listed.contains_key(id));
         Ok(listed)
     }
@@ -382,4 +465,9 @@ impl<W: Spec> Runs<W> {
         let result = result.unwrap_or_else(late);
         result.map_err(|cause| Error::new(ErrorKind::Failed, op, subject, cause))
     }
+}
+
+/// Returns the ID of the place of this number, of the work that has the run `id`.
+fn place_id(id: &str, number: u64) -> String {
+    RunId::parse(id).map_or_else(String::new, |id| RunId { run: number, ..id }.to_string())
 }

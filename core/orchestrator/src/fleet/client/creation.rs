@@ -22,8 +22,8 @@ impl<W: Spec> Client<W> {
     /// [`Exists`](ErrorKind::Exists) if work of this name has another spec or is being deleted, and
     /// [`Unavailable`](ErrorKind::Unavailable) while the
     /// [backlog](super::ServerBuilder::with_backlog_limit) stays full.
-    /// [`Invalid`](ErrorKind::Invalid) if it has a [`Policy`] while a server of a release without
-    /// policies is a member of the fleet.
+    /// [`Invalid`](ErrorKind::Invalid) if its [`Policy`] is out of bounds or names an unknown queue,
+    /// and while a server of a release without that policy's settings is a member of the fleet.
     pub async fn create(&self, name: &str, spec: &W) -> Result<()> {
         self.create_one(creation(name, spec)?).await
     }
@@ -91,9 +91,16 @@ impl<W: Spec> Client<W> {
     }
 
     async fn create_one(&self, creation: Creation) -> Result<()> {
-        match self.call(creation.into()).await {
+        let policy = creation.policy.as_ref();
+        let (request, lacking) = if policy.is_some_and(|it| it.has_fixed_settings()) {
+            let lacking = "kept places, leases, gangs or queues";
+            (Request::CreateWithFixedSettings(creation), lacking)
+        } else {
+            (creation.into(), "policies")
+        };
+        match self.call(request).await {
             Err(error) if error.is_unknown_request() => {
-                let why = "the server's release has no policies; upgrade all servers";
+                let why = format!("the server's release has no {lacking}; upgrade all servers");
                 Err(Error::new(
                     ErrorKind::Invalid,
                     "create",

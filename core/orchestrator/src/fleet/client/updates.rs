@@ -49,7 +49,8 @@ impl<W: Spec> Client<W> {
     /// | Case | Effect on the run |
     /// |---|---|
     /// | The spec is the same | None |
-    /// | Its [description](Spec::describe) changes in more than priority and preferences | It stops, and the work is scheduled anew |
+    /// | Its [description](Spec::describe) changes in more than labels, annotations, priority and preferences | It stops, and the work is scheduled anew, unless it has a [kept place](crate::fleet::Policy::with_kept_place) |
+    /// | The length of its lease changes | It stops, and a new one starts |
     /// | The work ceases to be exclusive, or becomes so while a run is unconfirmed | The same |
     /// | The run is starting, or its agent's release has no updates | It stops, and a new one starts on that agent |
     /// | Any other | [`Driver::update`](crate::fleet::Driver::update) decides |
@@ -71,7 +72,8 @@ impl<W: Spec> Client<W> {
     /// - [`Conflict`](ErrorKind::Conflict) if the spec or the status has changed. Read it again.
     /// - [`NotFound`](ErrorKind::NotFound) if the work is gone, even if another has its name.
     /// - [`Invalid`](ErrorKind::Invalid) if it has exited, is past its deadline or is being deleted,
-    ///   if unknown fields cannot be kept, if the server cannot decode either spec,
+    ///   if unknown fields cannot be kept, if the server cannot decode either spec, if it changes a
+    ///   [fixed setting](crate::fleet::Policy),
     ///   and while a server of a release without updates is a member of the fleet.
     /// - [`Failed`](ErrorKind::Failed) if 16 further updates came before the outcome was known.
     pub async fn update(&self, seen: &Work<W>, spec: &W) -> Result<Work<W>> {
@@ -115,6 +117,8 @@ impl<W: Spec> Client<W> {
             (spec.clone(), encoded.clone())
         };
         check_spec("update", name, &merged)?;
+        let effect = Effect::of(name, &before, spec);
+        let effect = effect.map_err(|e| Error::new(ErrorKind::Invalid, "update", name, e))?;
 
         let attempt = match self.take_unanswered(seen, &encoded, unknown_fields) {
             Some(attempt) => attempt,
@@ -132,7 +136,7 @@ impl<W: Spec> Client<W> {
             revision: seen.revision,
             nonce: attempt.nonce,
             spec: merged,
-            effect: Effect::of(name, &before, spec),
+            effect,
         });
 
         let mut in_flight = InFlight {
@@ -161,6 +165,30 @@ impl<W: Spec> Client<W> {
             name: checked(&seen.name)?,
             uid: seen.uid,
             revision: seen.revision,
+        };
+        self.call(request).await
+    }
+
+    /// Ends the [kept place](crate::fleet::Policy::with_kept_place) that `seen` has, and so gives up
+    /// its disk. It also succeeds if that place has already ended, so it can be repeated.
+    ///
+    /// The run stops, the driver [releases](crate::fleet::Driver::release) the place, and the work is
+    /// scheduled anew. It returns to the same agent only if no other has room. Exclusive work first
+    /// waits for the end of its run, as always.
+    ///
+    /// # Errors
+    /// - [`Invalid`](ErrorKind::Invalid) if `seen` has no kept place, or the work has exited.
+    /// - [`NotFound`](ErrorKind::NotFound) if the work is gone, even if another has its name.
+    pub async fn relocate(&self, seen: &Work<W>) -> Result<()> {
+        let Some(place) = seen.place else {
+            let why =
+                "it has no kept place; work that is created with one has it from its first run";
+            return Err(Error::new(ErrorKind::Invalid, "relocate", &seen.name, why));
+        };
+        let request = Request::Relocate {
+            name: checked(&seen.name)?,
+            uid: seen.uid,
+            place,
         };
         self.call(request).await
     }

@@ -3,6 +3,7 @@
 use crate::fleet::{
     detail::Detail,
     error::ErrorKind,
+    run::GangMember,
     spec::Json,
     work::{State, bounded_message},
 };
@@ -74,6 +75,9 @@ pub(in crate::fleet) struct Report {
     /// Whether the agent knows the verdicts for updates and deadlines.
     #[serde(default)]
     pub(in crate::fleet) takes_updates: bool,
+    /// Whether the agent knows the verdicts for fences, kept places, leases and gangs.
+    #[serde(default)]
+    pub(in crate::fleet) takes_terms: bool,
     /// Whether it was made after the run's deadline. An earlier one may have been delayed past an exit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::fleet) is_past_deadline: bool,
@@ -102,6 +106,10 @@ pub(in crate::fleet) enum Observation {
     /// The driver's start has yet to return. A server of an earlier release rejects this and the next.
     StartIsSlow,
     StopIsSlow,
+    /// The run's lease has ended, so the agent stops it, and no exit of it is its own.
+    Lapsed,
+    /// The result of the driver's release of the place of this number.
+    Released(u64, Result<(), String>),
 }
 
 /// The action that an agent must take on a run.
@@ -114,6 +122,35 @@ pub(in crate::fleet) enum Verdict<W> {
     Update(u64, W),
     /// Set or clear the time until the run's deadline, and take the action.
     Timed(Option<Duration>, Box<Self>),
+    /// Start the run on these terms. Only an agent that takes terms gets this, and the next.
+    StartWith(Box<Terms>, W),
+    /// Release the work's place of this number.
+    Release(u64),
+}
+
+/// All that a driver learns of a run, apart from its ID and its spec.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::fleet) struct Terms {
+    pub(in crate::fleet) fence: u64,
+    /// The number of its kept place.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::fleet) place: Option<u64>,
+    /// The length of its lease, which counts from the sending of the report.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::fleet) lease: Option<Duration>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(in crate::fleet) peers: Vec<GangMember>,
+}
+
+impl<W> Verdict<W> {
+    pub(in crate::fleet) fn terms_mut(&mut self) -> Option<&mut Terms> {
+        match self {
+            Self::StartWith(terms, _) => Some(terms),
+            Self::Timed(_, verdict) => verdict.terms_mut(),
+            _ => None,
+        }
+    }
 }
 
 /// The result of one report of a batch.
@@ -124,9 +161,10 @@ impl Observation {
     pub(in crate::fleet) fn bounded(mut self) -> Self {
         match &mut self {
             Self::Listed(State::Running(addresses)) => addresses.truncate(MAX_ADDRESSES),
-            Self::StartFailed(text) | Self::StopFailed(text) | Self::Updated(_, Err(text)) => {
-                *text = bounded_message(text);
-            }
+            Self::StartFailed(text)
+            | Self::StopFailed(text)
+            | Self::Updated(_, Err(text))
+            | Self::Released(_, Err(text)) => *text = bounded_message(text),
             _ => {}
         }
         self

@@ -4,6 +4,7 @@ mod agents;
 mod assignments;
 mod backups;
 mod changes;
+mod creation;
 mod deletion;
 mod network;
 mod pages;
@@ -23,7 +24,7 @@ use super::{
     backend::{Backend, Servers},
     metrics::Metrics,
     port::{Handler, Leg},
-    records::{BACKLOG, LEADER, WORK, decode, name_of, write_entry},
+    records::{LEADER, WORK, decode, name_of, write_entry},
     space::Space,
     tokens,
 };
@@ -33,18 +34,17 @@ use crate::{
         error::{Error, ErrorKind, Result},
         grant::{Grant, Scope},
         names::{RunId, check_name},
-        policy::Policy,
         protocol::{MAX_BATCH_CREATIONS, Request, check_spec, store::Operation},
         spec::{self, Json, json},
         status::Entry,
         work::{Spec, Work},
     },
+    scheduling::QueueRules,
 };
 use agents::Agents;
 use assignments::Sessions;
 use async_trait::async_trait;
 use backups::Saving;
-use luthier_core::Cache;
 use luthier_env::Env;
 use luthier_membership::{AgentId, Authority, Caller, Role, ServerMonitor};
 use luthier_store::{Compare, KeyRange, KeyValue, Revision, Store, StoreExt, Txn};
@@ -67,6 +67,7 @@ pub(super) struct Api<W> {
     sessions: Arc<Sessions<W>>,
     work: Mirror<Entry<W>>,
     backlog_limit: Option<usize>,
+    queues: QueueRules,
     /// The revision of the store's last restore, or 0.
     restored: u64,
 }
@@ -98,6 +99,7 @@ impl<W: Spec> Handler for Api<W> {
             }
             Request::Get { name }
             | Request::DeleteUnchanged { name, .. }
+            | Request::Relocate { name, .. }
             | Request::Wait { name, .. }
             | Request::Open { name, .. }
             | Request::SetAvailability { name, .. }
@@ -212,6 +214,9 @@ impl<W: Spec> Handler for Api<W> {
                 work.name = scope.strip(name).to_owned();
                 json(work)
             }
+            (Token(Role::Client), Request::Relocate { name, uid, place }) => {
+                json(self.relocate(name, *uid, *place).await?)
+            }
             (Token(Role::Client), Request::Wait { name, seen }) => {
                 json(watch::wait::<W>(&self.env, &*self.store, scope, name, *seen).await?)
             }
@@ -308,6 +313,10 @@ impl<W: Spec> Handler for Api<W> {
                 }
                 json(changed)
             }
+            (Agent(agent), Request::RenewLeases { process }) => {
+                let permit = self.agents.permit(agent, *process).await?;
+                json(self.agents.renew_run_leases(&permit).await?)
+            }
             (Agent(agent), Request::Report { process, report }) => {
                 json(self.report(agent, *process, report).await?)
             }
@@ -355,7 +364,7 @@ impl<W: Spec> Api<W> {
         work: Mirror<Entry<W>>,
         metrics: Arc<Metrics>,
         agent_timeout: Duration,
-        backlog_limit: Option<usize>,
+        (backlog_limit, queues): (Option<usize>, QueueRules),
         restored: u64,
     ) -> Arc<Self> {
         let store = space.store();
@@ -380,6 +389,7 @@ impl<W: Spec> Api<W> {
             metrics,
             work,
             backlog_limit,
+            queues,
             restored,
             store,
         })
@@ -406,59 +416,9 @@ impl<W: Spec> Api<W> {
             metrics: self.metrics.clone(),
             work: self.work.fenced(term),
             backlog_limit: self.backlog_limit,
+            queues: self.queues.clone(),
             restored: self.restored,
             store,
-        }
-    }
-
-    async fn create(&self, name: &str, spec: &Json, policy: Option<&Policy>) -> Result<()> {
-        let mut entry = Entry::new(name, spec.clone());
-        entry.uid_offset = self.uid_offset();
-        if let Some(policy) = policy {
-            entry = entry.with_settings(policy.clone());
-        }
-        // The write checks that the name is free, but a full backlog must not refuse a repetition.
-        let mut must_read = self.backlog_limit.is_some() || self.work.get(name).is_some();
-        let existing: Entry<W> = loop {
-            if must_read && let Some(kv) = self.read(name).await? {
-                break decode(&kv)?;
-            }
-            if entry.status.needs_current_servers() {
-                self.check_releases("create", name).await?;
-                entry.guard();
-            }
-            if let Some(limit) = self.backlog_limit
-                && self.work.count(BACKLOG, "") >= limit
-            {
-                let why =
-                    format!("the backlog is at its limit of {limit} works that wait for an agent");
-                return Err(Error::new(ErrorKind::Unavailable, "create", name, why));
-            }
-            let txn = self.hold_after_restore(&mut entry).await?;
-            if self.write(txn, name, Revision(0), &entry).await? {
-                return Ok(());
-            }
-            must_read = true;
-        };
-        let why = if existing.status.is_deleting() {
-            "work of this name is being deleted"
-        } else if !spec::is_same::<W>(&existing.spec, spec) {
-            "work of this name exists with another spec"
-        } else {
-            return Ok(());
-        };
-        Err(Error::new(ErrorKind::Exists, "create", name, why))
-    }
-
-    /// Returns the number that a new work's UID adds to its revision.
-    ///
-    /// Raft skips the revisions that a restore has lost. The user's store may repeat them, unnoticed if
-    /// no server remembers it. No store takes a write each microsecond, so time outruns that loss.
-    fn uid_offset(&self) -> u64 {
-        match self.servers {
-            Servers::Raft(_) => 0,
-            // Agents tell new work by a UID above the last restore.
-            Servers::Plugged(_) => (self.env.wall().0 / 1000).max(self.restored),
         }
     }
 

@@ -37,6 +37,8 @@ struct Counts {
     states: Mutex<[usize; Phase::ALL.len()]>,
     /// The number of works that earlier servers cannot read.
     guarded: AtomicUsize,
+    /// The number of those that servers without kept places cannot read either.
+    fixed: AtomicUsize,
     holders: MemoryCache<String, Holder>,
 }
 
@@ -78,6 +80,12 @@ impl Census {
         Some(self.counts.guarded.load(Ordering::Relaxed) > 0)
     }
 
+    /// Returns the same for servers without kept places, leases, gangs and queues.
+    pub(super) fn has_fixed_settings(&self) -> Option<bool> {
+        self.ready().now_or_never()?;
+        Some(self.counts.fixed.load(Ordering::Relaxed) > 0)
+    }
+
     pub(super) fn works_by_state(&self) -> impl Iterator<Item = (&'static str, usize)> + use<> {
         let names = Phase::ALL.map(Phase::as_str);
         names.into_iter().zip(*lock(&self.counts.states))
@@ -105,12 +113,13 @@ impl Counts {
                 *count -= usize::from(old == Some(state));
             }
         }
-        if new.is_some_and(|it| it.is_guarded()) {
-            self.guarded.fetch_add(1, Ordering::Relaxed);
-        }
-        if old.is_some_and(|it| it.is_guarded()) {
-            self.guarded.fetch_sub(1, Ordering::Relaxed);
-        }
+        let count = |counter: &AtomicUsize, counts: fn(&Entry<W>) -> bool| {
+            let [old, new] = [old, new].map(|it| it.is_some_and(|it| counts(it.value())));
+            counter.fetch_add(new.into(), Ordering::Relaxed);
+            counter.fetch_sub(old.into(), Ordering::Relaxed);
+        };
+        count(&self.guarded, Entry::is_guarded);
+        count(&self.fixed, Entry::guards_fixed_settings);
 
         let mut left = old.map_or(vec![], |old| old.status.agents());
         for agent in new.map_or(vec![], |new| new.status.agents()) {

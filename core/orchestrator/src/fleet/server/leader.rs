@@ -1,8 +1,10 @@
 //! The election of one server, and the control loops that it runs: scheduling, quarantine,
-//! eviction, policies and those of the user.
+//! eviction, policies, leases, gangs and those of the user.
 
 mod candidacy;
 mod eviction;
+mod gangs;
+mod leases;
 mod liveness;
 mod loops;
 mod policies;
@@ -19,14 +21,16 @@ use crate::{
     fleet::{
         error::{Error, Result},
         protocol::{Offer, Probation},
-        status::Entry,
+        status::{Entry, seat_all},
         work::Spec,
     },
-    scheduling::Restraint,
+    scheduling::{Restraint, Rules},
 };
 use candidacy::Candidacy;
 use eviction::Eviction;
 use futures::future::join;
+use gangs::Gangs;
+use leases::Leases;
 use luthier_core::{Leadership, MemoryCache, MetricRecorder, Options, Runner, lead};
 use luthier_env::{Cancel, Env, Task};
 use luthier_membership::ServerMonitor;
@@ -41,7 +45,7 @@ use std::{sync::Arc, time::Duration};
 type Restraints = Arc<MemoryCache<String, Restraint>>;
 
 pub(super) type AddScheduler<W> = Box<
-    dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>, MetricRecorder, Duration) -> Restraints
+    dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>, MetricRecorder, Rules) -> Restraints
         + Send
         + Sync,
 >;
@@ -65,7 +69,7 @@ pub(super) fn campaign<W: Spec>(
     add_user_loops: impl Fn(&mut Runner, &Leadership) + Send + Sync + 'static,
     mirrors: Mirrors<W>,
     metrics: Arc<Metrics>,
-    (add_scheduler, overtaking_limit, has_quarantine): (AddScheduler<W>, Duration, bool),
+    (add_scheduler, rules, has_quarantine): (AddScheduler<W>, Rules, bool),
     agent_timeout: Duration,
     stop: &Cancel,
 ) -> Result<Task<()>> {
@@ -92,12 +96,14 @@ pub(super) fn campaign<W: Spec>(
             work.clone(),
             mirrors.hosts.clone(),
             recorder.clone(),
-            overtaking_limit,
+            rules.clone(),
         );
         let quarantine = Quarantine::new(&own, &mirrors, term, restraints, has_quarantine);
         runner.add(quarantine, Options::default());
         let eviction = Eviction::new(&own, &store, &mirrors, term, agent_timeout, recorder);
         runner.add(eviction, Options::default());
+        Leases::add(&mut runner, work.clone(), mirrors.hosts.clone());
+        Gangs::add(&mut runner, work.clone());
         Policies::add(
             &mut runner,
             work,
@@ -115,8 +121,9 @@ pub(super) fn campaign<W: Spec>(
 pub(super) fn adding_scheduler<W: Spec, S: Scheduler>(
     new: impl Fn() -> S + Send + Sync + 'static,
 ) -> AddScheduler<W> {
-    Box::new(move |runner, work, hosts, metrics, limit| {
-        let scheduling = SchedulingLoop::new(new(), work, hosts).supervised(Entry::demand, limit);
+    Box::new(move |runner, work, hosts, metrics, rules| {
+        let scheduling =
+            SchedulingLoop::new(new(), work, hosts).supervised(Entry::demand, seat_all, rules);
         let restraints = scheduling.restraints();
         runner.add(scheduling.counting(metrics), Options::default());
         restraints

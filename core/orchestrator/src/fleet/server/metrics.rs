@@ -200,6 +200,7 @@ fn name_of(request: &Request) -> &'static str {
         Request::BackUp { .. } => "backup",
         Request::Store(_) => "store",
         Request::Heartbeat { .. } => "heartbeat",
+        Request::RenewLeases { .. } => "leases",
         Request::Network { .. } => "network",
         Request::Report { .. } | Request::Reports { .. } => "report",
         _ => request.describe().0,

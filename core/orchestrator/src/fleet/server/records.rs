@@ -20,6 +20,8 @@ pub(in crate::fleet) const AVAILABILITY: &str = "fleet/availability/";
 pub(super) const PROBATIONS: &str = "fleet/health/";
 /// The prefix of each live agent's offer, which is under a lease.
 pub(super) const HOSTS: &str = "fleet/hosts/";
+/// The prefix of a mark for each agent that has renewed no run's lease since it was made.
+pub(super) const LAPSES: &str = "fleet/lapses/";
 /// The prefix of each invitation to a stream, which is under a lease.
 pub(super) const STREAMS: &str = "fleet/streams/";
 pub(super) const LEADER: &str = "fleet/leader";
@@ -37,8 +39,13 @@ pub(super) const RESTORE: &str = "fleet/restore";
 pub(super) const TIMELINES: &str = "fleet/timelines";
 /// The index of work by the agents that have a run of it.
 pub(super) const BY_AGENT: &str = "agent";
-/// The index of the work whose readiness is withdrawn, under its agent and under the empty value.
+/// The index of the work that waits for its agent to be heard or to end a drain, under that agent
+/// and under the empty value.
 pub(super) const UNHEARD: &str = "unheard";
+/// The index of the work with a leased run, under its agent and under the empty value.
+pub(super) const LEASED: &str = "leased";
+/// The index of a gang's bound members by their binding. Those that end it also have the empty value.
+pub(super) const SEATED: &str = "seated";
 /// The index of the work that waits for an agent, whose only value is empty.
 pub(super) const BACKLOG: &str = "backlog";
 /// The index of the work on which the loop of policies may have to act, whose only value is empty.

@@ -4,7 +4,7 @@ use super::{
     ServerBuilder, backend,
     leader::{UserLoop, adding_scheduler},
 };
-use crate::fleet::{client::Client, network::NetworkSettings, work::Spec};
+use crate::fleet::{client::Client, network::NetworkSettings, queue::WorkQueue, work::Spec};
 use luthier_core::ControlLoop;
 use luthier_membership::{Backups, Loss};
 use luthier_sched::Scheduler;
@@ -50,6 +50,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             agent_timeout: self.agent_timeout,
             backlog_limit: self.backlog_limit,
             overtaking_limit: self.overtaking_limit,
+            queues: self.queues,
             has_quarantine: self.has_quarantine,
             network: self.network,
             add_scheduler: self.add_scheduler,
@@ -160,7 +161,8 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     /// default is 10 minutes, and [`Duration::MAX`] means never. Give all servers the same.
     ///
     /// The first such work that one agent could hold reserves room there, and gets it as the runs
-    /// end. The reservation lapses after the same time, or 2 minutes if that is longer. The next one
+    /// end. A gang does so on several agents, and work in a [queue](Self::with_queue) once that is
+    /// next by its share. The reservation lapses after the same time, or 2 minutes if that is longer. The next one
     /// lasts four times as long, and does not wait for a run that has outlasted an earlier one.
     ///
     /// # Guarantees
@@ -172,6 +174,20 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
     /// - The leader counts in steps of 5 to 60 s. Time without a leader does not count.
     pub fn with_overtaking_limit(mut self, limit: Duration) -> Self {
         self.overtaking_limit = limit;
+        self
+    }
+
+    /// Declares a queue, which replaces an earlier one of this name. Give all servers the same.
+    ///
+    /// A work is in the queue that its [policy](super::Policy::with_queue) names. Without one, it is
+    /// in the queue that has the name of its [scope](super::Grant), if there is one, and else in
+    /// `default`. That has the weight 1 and no limit unless you declare it.
+    ///
+    /// # Caveats
+    /// - Work that names an undeclared queue is refused. If it exists, it waits with that reason.
+    /// - A lower limit stops no run, and only holds back further ones.
+    pub fn with_queue(mut self, name: &str, queue: WorkQueue) -> Self {
+        self.queues.insert(name.to_owned(), queue);
         self
     }
 

@@ -3,6 +3,7 @@
 use super::sickness::{Condition, Sickness};
 use crate::fleet::{
     driver::{Driver, DriverError},
+    run::Run,
     stream::Stream,
     work::{Spec, State},
 };
@@ -35,6 +36,11 @@ impl<W> MachineDriver<W> {
 #[deny(clippy::missing_trait_methods)]
 impl<W: Spec> Driver<W> for MachineDriver<W> {
     async fn start(&self, id: &str, spec: &W) -> Result<(), DriverError> {
+        self.start_run(&Run::new(id), spec).await
+    }
+
+    async fn start_run(&self, run: &Run, spec: &W) -> Result<(), DriverError> {
+        let id = run.id();
         self.condition.free_of(Sickness::StartsHang).await;
         match self.condition.sickness() {
             _ if self.has_failed(id) => Ok(()),
@@ -43,8 +49,12 @@ impl<W: Spec> Driver<W> for MachineDriver<W> {
                 lock(&self.failed_runs).insert(id.to_owned());
                 Ok(())
             }
-            _ => self.inner.start(id, spec).await,
+            _ => self.inner.start_run(run, spec).await,
         }
+    }
+
+    async fn release(&self, place: &str) -> Result<(), DriverError> {
+        self.inner.release(place).await
     }
 
     async fn stop(&self, id: &str) -> Result<(), DriverError> {

@@ -14,7 +14,7 @@ use crate::fleet::{
     policy::{Policy, Restart, Time},
     spec,
     unknown::Unknown,
-    work::{Exit, Spec, bounded_message},
+    work::{Exit, Spec, bounded_message, is_default},
 };
 use luthier_env::{Backoff, WallTime};
 use luthier_membership::AgreedTime;
@@ -113,8 +113,10 @@ impl<W: Spec> Entry<W> {
         self.status.add_settings(self.own_policy());
     }
 
+    /// Returns the settings of this version of the type that existing work can take over.
     pub(super) fn own_policy(&self) -> Policy {
-        spec::read(&self.spec, |spec: W| spec.policy()).unwrap_or_default()
+        let policy = spec::read(&self.spec, |spec: W| spec.policy());
+        policy.unwrap_or_default().without_fixed_settings()
     }
 }
 
@@ -130,7 +132,7 @@ impl Status {
         self.course.as_deref().is_some_and(Course::is_at_run_limit)
     }
 
-    pub(super) fn is_in_restart_delay(&self) -> bool {
+    pub(in crate::fleet) fn is_in_restart_delay(&self) -> bool {
         let course = self.course.as_ref();
         course.is_some_and(|it| it.restart_at.is_some())
     }
@@ -163,7 +165,7 @@ impl Status {
             course.is_overdue = true;
         }
         if self.is_pending() {
-            self.place = Place::Queued;
+            self.place = self.vacate();
         }
     }
 
@@ -299,7 +301,7 @@ impl Status {
 
     /// Returns whether the latest run is with a silent agent, within the loss delay. After the
     /// deadline, any agent that has not reported the run's end counts as silent.
-    fn awaits_agent(&self) -> bool {
+    pub(super) fn awaits_agent(&self) -> bool {
         let is_patient =
             |it: &Course| it.policy.loss_delay.is_some() && it.silence != Silence::Over;
         let is_awaited = |stray: &Stray| match stray.fate {
@@ -383,7 +385,7 @@ impl Status {
     }
 
     /// Ends the work for good. A run that may be alive takes its room until it has stopped.
-    fn end(&mut self, code: i32, why: &str) {
+    pub(super) fn end(&mut self, code: i32, why: &str) {
         self.requeue();
         self.place = Place::Ended {
             code,
@@ -454,8 +456,4 @@ impl Course {
         self.restart_at = Some(Time::after(now, delay));
         delay
     }
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }

@@ -1,7 +1,8 @@
 //! The adaptation to servers and agents of the release without policies.
 //!
 //! Such an agent knows no updates, deadlines or failed stops. Such a server drops the fields that
-//! it does not know, and orders stops without storing that.
+//! it does not know, and orders stops without storing that. An agent of the next release still
+//! knows no kept places, leases or gangs.
 
 use super::{Entry, Fate, Received, Status};
 use crate::fleet::{
@@ -14,6 +15,8 @@ use crate::fleet::{
 /// The verdicts to stop a run after which an agent that reports no failed stops has had one. A single
 /// repetition may be due to a lost response.
 const STOP_ORDERS_TO_FAIL: u8 = 3;
+pub(super) const LACKS_TERMS: &str =
+    "is of a release without kept places, leases and gangs; upgrade it";
 
 impl<W: Spec> Entry<W> {
     pub(super) fn answer_earlier_agent(
@@ -40,6 +43,31 @@ impl<W: Spec> Entry<W> {
             self.status.count_stop_order(report);
         }
         verdict
+    }
+
+    /// Keeps an agent that takes no terms from starting a run that has some, and from keeping a
+    /// leased one. The scheduler chooses no such agent, so it must have been rolled back.
+    pub(super) fn withholds_run(&mut self, report: &Received) -> bool {
+        let Some(policy) = self.status.policy().filter(|it| it.needs_current_agent()) else {
+            return false;
+        };
+        let is_withheld = match report.observation {
+            Observation::Listed(State::Pending | State::Starting) => true,
+            Observation::Listed(_) => policy.lease.is_some(),
+            _ => false,
+        };
+        if !is_withheld {
+            return false;
+        }
+
+        if self.wanted_run(report.agent) == Some(report.run) {
+            self.status.requeue();
+            self.status.message = format!("the agent {} {LACKS_TERMS}", report.agent);
+        }
+        if let Some(stray) = self.status.stray_mut(report.agent, report.run) {
+            stray.fate = Fate::Condemned;
+        }
+        true
     }
 
     /// An earlier server drops the needs together with the course.

@@ -8,7 +8,7 @@
 //! runs leave at once, without a restart delay, and finished ones stay. Nomad's drainer lets batch
 //! jobs finish (`nomad/drainer/watch_jobs.go`), which a cordon does here.
 
-use super::{Entry, Fate, Place, Received, Status, Stray};
+use super::{Breakup, Entry, Fate, Place, Received, Status, Stray};
 use crate::fleet::{
     protocol::{Update, Verdict},
     spec::{Json, SpecError},
@@ -22,7 +22,7 @@ const MAX_AVOIDED_AGENTS: usize = 64;
 /// A cause of change in a work, with all that the rules need to know of it.
 #[derive(Copy, Clone)]
 pub(in crate::fleet) enum Event<'a> {
-    /// The scheduler has chosen this agent.
+    /// The scheduler has chosen this agent. For a kept place, it has found room for an update.
     Placed(&'a str),
     /// The scheduler has taken the work's room away.
     Displaced,
@@ -33,6 +33,14 @@ pub(in crate::fleet) enum Event<'a> {
     Troubled(&'a str, Trouble),
     /// A server has found that this agent sends heartbeats.
     Heard(&'a str),
+    /// A server has found that this agent is not draining.
+    Undrained(&'a str),
+    /// The agent of the latest run has renewed no lease for so long that the run must have ended.
+    LeaseEnded,
+    /// A client ends the kept place of this number.
+    Relocated(u64),
+    /// The work's gang gives up its room.
+    Disbanded(&'a Breakup),
     /// The clocks have reached this time.
     Tick(AgreedTime),
     /// A client replaces the spec of the unfinished work of this name.
@@ -78,12 +86,17 @@ impl<W: Spec> Entry<W> {
         let mut verdict = Verdict::Keep;
         let mut refusal = None;
         match event {
+            Event::Placed(_) if self.status.home().is_some() => self.grant_update(),
             Event::Placed(agent) => self.status.reserve(agent),
             Event::Displaced => self.status.requeue(),
-            Event::Unschedulable(reason) => self.status.message = bounded_message(reason),
+            Event::Unschedulable(reason) => self.status.explain(bounded_message(reason)),
             Event::Reported(report) => verdict = self.answer(&before, report),
             Event::Troubled(agent, trouble) => self.status.leave(agent, trouble),
             Event::Heard(agent) => self.status.hear(agent),
+            Event::Undrained(agent) => self.status.undrain(agent),
+            Event::LeaseEnded => self.status.end_lease(),
+            Event::Relocated(number) => self.status.relocate(number),
+            Event::Disbanded(breakup) => self.status.disband(breakup),
             Event::Tick(time) => self.advance(time),
             Event::Updated(name, update, time) => refusal = self.update(name, update, time).err(),
             Event::Deleted => self.status.delete(),
@@ -92,6 +105,8 @@ impl<W: Spec> Entry<W> {
             Event::Confirmed => self.status.restored.awaits_confirmation = false,
             Event::Exposed(agent) => self.status.expose(agent),
         }
+        self.trim_room();
+        self.status.review_seat();
 
         let status = &self.status;
         let update_decision = || status.update_decision(&before).map(str::to_owned);
@@ -107,15 +122,23 @@ impl<W: Spec> Entry<W> {
 impl Status {
     fn reserve(&mut self, agent: &str) {
         // Only failed starts move work straight from one agent to another.
-        if let Some(left) = self.agent().map(str::to_owned) {
-            self.failed_on.insert(0, left);
+        self.avoid_agent();
+        self.move_to(Place::Reserved(agent.to_owned()), Fate::CannotStart);
+    }
+
+    /// Notes that the work's agent, if it has one, could not start it.
+    pub(super) fn avoid_agent(&mut self) {
+        if let Some(agent) = self.agent().map(str::to_owned) {
+            self.failed_on.insert(0, agent);
             self.failed_on.truncate(MAX_AVOIDED_AGENTS);
         }
-        self.move_to(Place::Reserved(agent.to_owned()), Fate::CannotStart);
     }
 
     /// Leaves an agent in trouble, unless the run there may be healthy.
     fn leave(&mut self, agent: &str, trouble: Trouble) {
+        if trouble == Trouble::Removed {
+            self.forget_places_on(agent);
+        }
         let fate = match trouble {
             _ if !self.is_bound_to(agent) => None,
             Trouble::Draining | Trouble::Removed => Some(Fate::Drained),
@@ -131,6 +154,7 @@ impl Status {
         };
         if let Some(fate) = fate {
             self.move_to(Place::Queued, fate);
+            self.await_home(trouble);
         }
         if trouble == Trouble::Silent && self.is_bound_to(agent) && self.is_ready() {
             self.unheard_run = Some(self.runs);
@@ -147,26 +171,50 @@ impl Status {
     }
 
     pub(super) fn delete(&mut self) {
+        self.give_up_home();
         if !self.has_exited() {
             self.requeue();
+            self.place = Place::Queued;
         }
         self.is_deleting = true;
     }
 
-    /// Gives up the run and the agent.
+    /// Gives up the run, and the agent unless the work has a kept place or a seat there.
     pub(super) fn requeue(&mut self) {
         self.move_to(Place::Queued, Fate::Condemned);
     }
 
     /// Gives up the run. The next keeps its room, and starts once it has stopped.
     pub(super) fn replace_run(&mut self) {
+        if self.seat.is_some() {
+            return self.requeue();
+        }
         if let Some(agent) = self.agent().map(str::to_owned) {
             self.move_to(Place::Reserved(agent), Fate::Condemned);
         }
     }
 
+    /// Makes sure that no stray is taken back.
+    pub(super) fn condemn_strays(&mut self) {
+        for stray in &mut self.strays {
+            stray.fate = Fate::Condemned;
+        }
+    }
+
+    /// Returns the place of a work that gives up its run. A seat breaks, and holds its room until
+    /// the whole gang follows.
+    pub(super) fn vacate(&mut self) -> Place {
+        self.set_seat_broken(true);
+        let holds_room = self.seat.is_some() || self.home().is_some();
+        let agent = self.agent().filter(|_| holds_room);
+        agent.map_or(Place::Queued, |agent| Place::Reserved(agent.to_owned()))
+    }
+
     /// Takes another place. A run in the last one becomes a stray with this fate.
-    fn move_to(&mut self, next: Place, fate: Fate) {
+    pub(super) fn move_to(&mut self, mut next: Place, fate: Fate) {
+        if next == Place::Queued {
+            next = self.vacate();
+        }
         if let Place::Occupied(agent, _, stamp) = std::mem::replace(&mut self.place, next) {
             self.strays.push(Stray {
                 agent,

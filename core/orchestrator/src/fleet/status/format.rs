@@ -3,11 +3,16 @@
 //! A server of the release without policies reads no version from an entry, and drops the fields that
 //! it does not know at each write. But it leaves alone an entry that it cannot decode. So format 2 has
 //! the status under another name, and is given to all work that such a server would damage.
+//!
+//! Format 3 differs from 2 only in its version. It is given to work with a kept place, a lease, a
+//! gang or a queue, which a server that knows only format 2 would ignore.
 
 use super::{
-    Course, Entry, Exit, Fate, Place, Restored, Run, Stamp, Status, Stray, Updates, restore::Gap,
+    Begun, Course, Entry, Exit, Fate, Kept, Place, Restored, Run, Seat, Stamp, Status, Stray,
+    Updates, restore::Gap,
 };
 use crate::fleet::{
+    run::GangMember,
     spec::{Json, Needs},
     unknown::Unknown,
     work::State,
@@ -17,12 +22,13 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
 /// An entry of a later format does not decode.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Format {
     #[default]
     V1,
     V2,
+    V3,
 }
 
 #[derive(Serialize)]
@@ -68,6 +74,14 @@ pub(super) struct StoredStatus {
     course: Option<Box<Course>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     updates: Option<Box<Updates>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    begun: Option<Begun>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kept: Option<Box<Kept>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seat: Option<Box<Seat>>,
+    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+    succeeded_peers: Box<[GangMember]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     gap: Option<Box<Gap>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -115,7 +129,16 @@ impl<W> Entry<W> {
 
     /// Makes earlier servers refuse the entry. None of them may be a member.
     pub(in crate::fleet) fn guard(&mut self) {
-        self.format = Format::V2;
+        self.format = self.format.max(Format::V2);
+    }
+
+    /// Makes servers without the fixed settings refuse it too. None of them may be a member.
+    pub(in crate::fleet) fn guard_fixed_settings(&mut self) {
+        self.format = Format::V3;
+    }
+
+    pub(in crate::fleet) fn guards_fixed_settings(&self) -> bool {
+        self.format == Format::V3
     }
 
     pub(in crate::fleet) fn is_guarded(&self) -> bool {
@@ -155,6 +178,10 @@ impl From<StoredStatus> for Status {
             is_deleting: stored.is_deleting,
             course: stored.course,
             updates: stored.updates,
+            begun: stored.begun,
+            kept: stored.kept,
+            seat: stored.seat,
+            succeeded_peers: stored.succeeded_peers,
             restored: Restored {
                 gap: stored.gap,
                 awaits_confirmation: stored.awaits_confirmation,
@@ -184,6 +211,10 @@ impl From<Status> for StoredStatus {
             unheard_run: status.unheard_run,
             course: status.course,
             updates: status.updates,
+            begun: status.begun,
+            kept: status.kept,
+            seat: status.seat,
+            succeeded_peers: status.succeeded_peers,
             gap: status.restored.gap,
             awaits_confirmation: status.restored.awaits_confirmation,
             unknown: status.unknown,

@@ -3,6 +3,7 @@
 use super::{Entry, Fate, Place, Run, Stamp, Status, Stray};
 use crate::fleet::{
     detail::Detail,
+    names::RELEASE,
     protocol::{Observation, Verdict},
     spec::Json,
     work::{Spec, State, bounded_message},
@@ -21,6 +22,10 @@ pub(in crate::fleet) struct Received<'a> {
     pub(in crate::fleet) agent: &'a str,
     /// Whether the agent's release knows no updates, deadlines or failed stops.
     pub(in crate::fleet) is_legacy: bool,
+    /// Whether the agent's release knows fences, kept places, leases and gangs.
+    pub(in crate::fleet) takes_terms: bool,
+    /// A number above the fence of every run that has begun.
+    pub(in crate::fleet) fence: u64,
     /// Whether the agent has made it after the deadline that it knows.
     pub(in crate::fleet) is_past_deadline: bool,
     /// Whether it is of a failed start, on an agent that is suspect or quarantined.
@@ -40,11 +45,22 @@ pub(in crate::fleet) struct Received<'a> {
 impl<W: Spec> Entry<W> {
     /// Applies a report, and returns a verdict that its agent knows. `before` copies the status.
     pub(super) fn answer(&mut self, before: &Status, report: &Received) -> Verdict<Json> {
+        if report.run == RELEASE {
+            return self.status.answer_for_place(report);
+        }
+        if !report.takes_terms && self.withholds_run(report) {
+            return Verdict::Stop;
+        }
         self.status.condemn_if_exposed(report);
         if report.is_legacy {
             return self.answer_earlier_agent(before, report);
         }
-        let verdict = self.receive(before, report);
+        let verdict = match self.receive(before, report) {
+            Verdict::Start(spec) if report.takes_terms => {
+                Verdict::StartWith(Box::new(self.status.terms()), spec)
+            }
+            verdict => verdict,
+        };
         self.add_orders(verdict, report)
     }
 
@@ -68,6 +84,10 @@ impl<W: Spec> Entry<W> {
         }
         let verdict = self.observe(report);
 
+        if self.status.runs != before.runs {
+            self.status.record_terms(report.fence);
+            self.keep_place(agent);
+        }
         if self.status.runs != before.runs || self.status.has_exited() != before.has_exited() {
             self.complete_policy();
         }
@@ -110,7 +130,9 @@ impl<W: Spec> Entry<W> {
             (Observation::Overdue, verdict) if is_in_time => verdict,
             (Observation::Listed(_), verdict) if has_orders => match (verdict, status.outdated()) {
                 _ if status.is_marked_overdue() => Verdict::Keep,
-                (Verdict::Keep, Some(it)) => Verdict::Update(it.version, self.spec.clone()),
+                (Verdict::Keep, Some(it)) => {
+                    Verdict::Update(it.version, self.placed_spec().to_owned())
+                }
                 (verdict, _) => verdict,
             },
             (_, verdict) => return verdict,
@@ -144,6 +166,11 @@ impl<W: Spec> Entry<W> {
                 }
                 return Verdict::Stop;
             }
+            Observation::Lapsed => {
+                status.lapse(agent, run);
+                return Verdict::Stop;
+            }
+            Observation::Released(..) => return Verdict::Stop,
             Observation::Overdue => {}
             _ if !is_wanted => return Verdict::Stop,
             // The agent has given up on this report, and sent a later one.
@@ -168,7 +195,7 @@ impl<W: Spec> Entry<W> {
             Observation::Listed(State::Pending | State::Starting) => {
                 let current = status.run().cloned();
                 status.occupy(report, current.unwrap_or(Run::Starting(0)));
-                return Verdict::Start(self.spec.clone());
+                return Verdict::Start(self.placed_spec().to_owned());
             }
             Observation::Listed(State::Running(addresses)) => {
                 let detail = status.confirm_start("", report.detail);
@@ -262,6 +289,7 @@ impl Status {
         };
         let Stray { agent, stamp, .. } = self.strays.remove(at);
         self.place = Place::Occupied(agent, run, stamp);
+        self.set_seat_broken(false);
         self.message.clear();
     }
 

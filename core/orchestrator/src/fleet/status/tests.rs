@@ -38,6 +38,8 @@ impl Entry<Job> {
         let received = Received {
             agent,
             is_legacy: false,
+            takes_terms: false,
+            fence: 0,
             is_past_deadline: false,
             is_agent_to_blame: false,
             blames_machine: false,

@@ -1,10 +1,12 @@
 //! The rules by which a spec is replaced, and by which its run follows.
 //!
 //! A run stays only if the scheduler's decision still holds for the new spec. Otherwise it becomes
-//! a stray that takes the room of the earlier spec, and the work is scheduled anew.
+//! a stray that takes the room of the earlier spec, and the work is scheduled anew. The module
+//! `kept` has the rule for work with a kept place.
 
 use super::{Entry, Fate, Status, Stray};
 use crate::fleet::{
+    policy::Policy,
     protocol::{Effect, Update},
     service::Service,
     spec::{self, Json, Needs, SpecError},
@@ -14,6 +16,7 @@ use crate::fleet::{
 use luthier_membership::AgreedTime;
 use luthier_sched::PodInfo;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 const MAX_RECEIPTS: usize = 16;
 /// The strays that keep their whole spec. Older ones keep only their needs.
@@ -73,8 +76,15 @@ impl<W: Spec> Entry<W> {
             let is_gated = !after.describe(PodInfo::new(name)).gates.is_empty();
             (Effect::of(name, &before, &after), needs, is_gated)
         })?;
+        let own = own.map_err(SpecError::Policy)?;
         let effects = [&own, &update.effect];
-        self.record(update, effects);
+        let mut policy = self.status.policy().cloned().unwrap_or_default();
+        let lease = policy.lease;
+        policy.lease = lease.and(update.effect.lease.or(own.lease).or(lease));
+        let checked = policy.check(update.spec.get().len());
+        checked.map_err(SpecError::Policy)?;
+        let changes_lease = policy.lease != lease;
+        self.record(update, effects, policy.lease);
 
         let mut former = self.needs.clone().unwrap_or(former);
         former.is_exclusive = self.is_exclusive();
@@ -83,22 +93,29 @@ impl<W: Spec> Entry<W> {
             effects.iter().any(|it| it.is_exclusive[1]) || (former.is_exclusive && !ends_exclusion);
         let may_overlap = is_exclusive && !former.is_exclusive && !self.status.strays.is_empty();
 
-        if ends_exclusion || may_overlap || effects.iter().any(|it| it.needs_placement) {
+        let needs_placement = effects.iter().any(|it| it.needs_placement);
+        let has_home = self.status.home().is_some();
+        let service = self.valid_service();
+        let placed = self.placed_spec().to_owned();
+
+        if ends_exclusion || may_overlap || changes_lease || (needs_placement && !has_home) {
             // The scheduler does not repeat its reason for a description that it has refused.
             let keeps_waiting = self.status.is_unbound() && !is_gated;
             let reason = keeps_waiting.then(|| self.status.message.clone());
-            self.status.unplace(former, &self.spec);
+            self.status.unplace(former, &placed);
             self.status.message = reason.unwrap_or_default();
-        } else {
+        } else if !needs_placement {
             // A later version of the type may have stored them.
             needs = former;
+        }
+        if needs_placement && has_home {
+            self.request_room(name, &update.spec);
         }
         needs.is_exclusive = is_exclusive;
         self.needs = Some(needs);
 
-        if !spec::is_same::<W>(&self.spec, &update.spec) {
-            let service = self.service().ok().flatten();
-            self.status.outdate(service.filter(|it| it.check().is_ok()));
+        if !self.status.is_resizing() && !spec::is_same::<W>(&placed, &update.spec) {
+            self.status.outdate(service);
         }
         self.spec = update.spec.clone();
         self.advance(time);
@@ -110,22 +127,28 @@ impl<W: Spec> Entry<W> {
         let updates = self.status.updates.as_ref();
         match updates.and_then(|it| it.outdated.as_ref()) {
             Some(it) if it.run == self.status.runs => Ok(it.service.clone()),
-            _ => spec::read(&self.spec, |spec: W| spec.service()),
+            _ => spec::read(self.placed_spec(), |spec: W| spec.service()),
         }
     }
 
+    pub(super) fn valid_service(&self) -> Option<Service> {
+        let service = self.service().ok().flatten();
+        service.filter(|it| it.check().is_ok())
+    }
+
     /// Stores the receipt and the policy of an update.
-    fn record(&mut self, update: &Update, effects: [&Effect; 2]) {
+    fn record(&mut self, update: &Update, effects: [&Effect; 2], lease: Option<Duration>) {
         let receipts = &mut self.status.updates.get_or_insert_default().receipts;
         receipts.push((update.revision, update.nonce));
         receipts.drain(..receipts.len().saturating_sub(MAX_RECEIPTS));
 
         self.complete_policy();
-        let course = self.status.course.as_ref();
-        let mut policy = course.map(|it| it.policy.clone()).unwrap_or_default();
-        for [before, after] in effects.map(|it| &it.policies) {
-            policy.merge(before, after);
+        let mut policy = self.status.policy().cloned().unwrap_or_default();
+        for effect in effects {
+            let [before, after] = effect.policies.clone().map(Policy::without_fixed_settings);
+            policy.merge(&before, &after);
         }
+        policy.lease = lease;
         self.status.set_policy(policy);
         if let Some(course) = &mut self.status.course {
             course.renew_deadline();
@@ -246,9 +269,11 @@ impl Status {
     /// Gives up the agent and all runs, which were placed for `spec`.
     fn unplace(&mut self, needs: Needs, spec: &Json) {
         self.requeue();
+        // All members of a gang must fit one transaction.
+        let is_alone = self.policy().is_none_or(|it| it.gang.is_none());
         let placed = Former {
             needs,
-            spec: Some(spec.get().to_owned()),
+            spec: is_alone.then(|| spec.get().to_owned()),
         };
         for (age, stray) in self.strays.iter_mut().rev().enumerate() {
             stray.fate = Fate::Condemned;
@@ -259,7 +284,7 @@ impl Status {
         }
     }
 
-    fn outdate(&mut self, service: Option<Service>) {
+    pub(super) fn outdate(&mut self, service: Option<Service>) {
         // A start cannot be completed with another spec than it began with.
         if self.is_starting() {
             self.replace_run();

@@ -31,6 +31,8 @@ fn report(entry: &mut Entry<Job>, state: State) -> Verdict<Json> {
     let received = Received {
         agent: "a",
         is_legacy: true,
+        takes_terms: false,
+        fence: 0,
         is_past_deadline: false,
         is_agent_to_blame: false,
         blames_machine: false,
@@ -68,7 +70,7 @@ fn earlier_agent_gets_a_new_run_for_an_update() {
         revision: 1,
         nonce: 1,
         spec: to_raw_value(&next).unwrap(),
-        effect: Effect::of("w", &Job(None), &next),
+        effect: Effect::of("w", &Job(None), &next).unwrap(),
     };
     let effects = entry.apply(Event::Updated("w", &update, WallTime(0).into()));
     assert!(effects.refusal.is_none());
@@ -117,6 +119,8 @@ fn overdue_run_is_ended_by_a_later_report_and_not_by_a_delayed_one() {
         let received = Received {
             agent: "a",
             is_legacy,
+            takes_terms: false,
+            fence: 0,
             is_past_deadline,
             is_agent_to_blame: false,
             blames_machine: false,
@@ -230,6 +234,8 @@ fn report_ends_no_run_whose_deadline_has_passed_on_one_clock_only() {
     let received = Received {
         agent: "a",
         is_legacy: false,
+        takes_terms: false,
+        fence: 0,
         is_past_deadline: true,
         is_agent_to_blame: false,
         blames_machine: false,

@@ -1,6 +1,6 @@
-//! A work as the scheduler and the clients see it.
+//! A work as the leader's loops and the clients see it.
 
-use super::{Entry, Event, Fate, Place, Run, Stray, reports::FAILURES_TO_MOVE};
+use super::{Entry, Event, Fate, Place, Run, Stray};
 use crate::{
     Workload,
     fleet::{
@@ -8,7 +8,6 @@ use crate::{
         spec::{self, Json},
         work::{Spec, Work, bounded_message},
     },
-    scheduling::{Demand, Fault},
 };
 use luthier_sched::PodInfo;
 
@@ -64,54 +63,13 @@ impl<W: Spec> Entry<W> {
         }
     }
 
-    /// Returns the room that the work takes and needs, if any.
-    pub(in crate::fleet) fn demand(&self, name: &str) -> Option<Demand> {
-        let status = &self.status;
-        if self.is_finished() && status.strays.is_empty() {
-            return None;
-        }
-        let mut pod = spec::read(&self.spec, |spec: W| {
-            if self.needs.is_none() {
-                // Work whose policy panics must not run without it.
-                drop(spec.policy());
-            }
-            spec.describe(PodInfo::new(name))
-        });
-        if self.host().is_none() && self.is_held() {
-            // It could not use the room that it would take, perhaps from healthy work.
-            pod = pod.map(|pod| pod.with_gate(crate::scheduling::SUPERVISOR_GATE));
-        }
-
-        let mut avoided = vec![];
-        if status.failures() >= FAILURES_TO_MOVE && !status.is_at_run_limit() {
-            avoided.clone_from(&status.failed_on);
-            avoided.extend(status.agent().map(str::to_owned));
-        }
-        // A restart need not wait behind a clean-up that may never end.
-        let obstacles = status.strays.iter().filter(|it| {
-            let is_stalled = it.has_exited && (it.failure.is_some() || it.is_slow);
-            is_stalled && status.is_bound_to(&it.agent) && !self.excludes_others(it)
-        });
-        avoided.extend(obstacles.map(|it| it.agent.clone()));
-
-        let stuck = status.strays.iter().filter(|s| s.failure.is_some());
-        let failure = status
-            .last_exit()
-            .filter(|it| it.run == status.runs && it.code != 0);
-        Some(Demand {
-            pod: pod.map_err(Fault::undescribed),
-            last_requests: self.requests(),
-            stopping_on: status.strays.iter().map(|s| s.agent.clone()).collect(),
-            stopping_as: self.former_pods(name),
-            stuck_on: stuck.map(|s| s.agent.clone()).collect(),
-            avoided,
-            last_failed_on: failure.map(|exit| exit.agent.clone()),
-        })
-    }
-
     pub(in crate::fleet) fn into_work(self, name: String, uid: u64, revision: u64) -> Work<Json> {
         let status = &self.status;
         let is_unheard = status.unheard_agent().is_some();
+        let mut unconfirmed = Vec::from_iter(status.strays().map(|(agent, _)| agent.to_owned()));
+        let releasing = status.left_places().map(|(agent, _)| agent.to_owned());
+        unconfirmed.extend(releasing.filter(|agent| status.has_release_for(agent)));
+
         let mut work = Work {
             name,
             uid,
@@ -121,9 +79,11 @@ impl<W: Spec> Entry<W> {
             message: self.message(),
             runs: status.run_count(),
             run_number: status.restored.gap.is_some().then_some(status.runs),
-            unconfirmed: status.strays.iter().map(|s| s.agent.clone()).collect(),
+            fence: status.fence(),
+            place: status.kept_place().map(|(_, number)| number),
+            unconfirmed,
             is_deleting: status.is_deleting,
-            is_outdated: status.is_outdated(),
+            is_outdated: status.is_outdated() || (status.is_resizing() && status.run().is_some()),
             restarts: status.course.as_ref().map_or(0, |it| it.restarts),
             last_exit: status.last_exit().cloned(),
             spec: self.spec,
@@ -140,10 +100,13 @@ impl<W: Spec> Entry<W> {
     fn message(&self) -> String {
         let status = &self.status;
         if status.has_exited() {
-            return self.final_message();
+            let release = status.place_message().filter(|_| status.is_deleting);
+            return release.unwrap_or_else(|| self.final_message());
         }
+        let is_silent = |stray: &Stray| matches!(stray.fate, Fate::Silent(_));
         let is_waiting = !self.is_finished()
             && !status.is_in_restart_delay()
+            && !(status.waits_at_home() && status.latest_stray().is_some_and(is_silent))
             && (self.awaits_stray()
                 || (status.latest_stray().is_some() && status.is_held_by_policy()));
         let stuck = status
@@ -157,6 +120,8 @@ impl<W: Spec> Entry<W> {
             HELD_MESSAGE.to_owned()
         } else if status.is_marked_overdue() && !self.is_finished() {
             OVERDUE_MESSAGE.to_owned()
+        } else if let Some(message) = status.place_message() {
+            message
         } else if let Some(Stray { agent, .. }) = status.strays.iter().find(|s| s.is_slow)
             && (is_waiting || status.is_deleting || status.is_in_restart_delay())
         {

@@ -66,6 +66,9 @@ const ROUND_TIME_LIMIT: Duration = Duration::from_secs(1800);
 /// - No run is stopped or repeated unless it has ended, was preempted, was replaced while its agent
 ///   had a fault, or a client or its policy asked for that.
 /// - A recorded exit is final.
+/// - A kept place changes only on request, and is released only after that and after its last run.
+/// - Fences only grow. A run with a lease has ended before the next begins, also if its agent is dead.
+/// - A gang holds all of its room or none, and no queue passes its limits.
 /// - No agent's runs request more than its capacity.
 /// - A spec changes only by an update, and its run follows it.
 /// - In the end, all work that fits runs, and nothing else does.
@@ -159,7 +162,7 @@ impl<W: Spec> Simulation<W> {
 
     /// Uses a model as the driver, whose runs exit after the time and with the code that `exit`
     /// returns. By default, and for `None`, they last until they are stopped. They are
-    /// [ready](Work::is_ready) while they run.
+    /// [ready](Work::is_ready) while they run, and end with their leases.
     pub fn with_exits(
         mut self,
         exit: impl Fn(&W) -> Option<(Duration, i32)> + Send + Sync + 'static,

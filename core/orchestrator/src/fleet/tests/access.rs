@@ -202,6 +202,7 @@ fn agent_can_neither_see_nor_change_the_work_of_another() {
                 process: identity.process,
                 report: Report {
                     takes_updates: false,
+                    takes_terms: false,
                     is_past_deadline: false,
                     blames_machine: false,
                     updated_to: None,

@@ -29,6 +29,10 @@ pub(super) struct Task {
     pub(super) loss_seconds: Option<u32>,
     pub(super) updates_in_place: bool,
     pub(super) panics_in: String,
+    pub(super) keeps_place: bool,
+    pub(super) lease_seconds: Option<u32>,
+    pub(super) gang: Option<(String, u32)>,
+    pub(super) queue: Option<String>,
 }
 
 /// The next version of the type. [`Task`] ignores one of its changes, and cannot decode the other.
@@ -94,6 +98,18 @@ impl Spec for Task {
         }
         if let Some(seconds) = self.loss_seconds {
             policy = policy.with_loss_delay(seconds * SECOND);
+        }
+        if self.keeps_place {
+            policy = policy.with_kept_place();
+        }
+        if let Some(seconds) = self.lease_seconds {
+            policy = policy.with_lease(seconds * SECOND);
+        }
+        if let Some((name, size)) = &self.gang {
+            policy = policy.with_gang(name, *size);
+        }
+        if let Some(queue) = &self.queue {
+            policy = policy.with_queue(queue);
         }
         policy
     }
@@ -187,7 +203,7 @@ impl Model {
         let driver = Checked {
             agent: name.to_owned(),
             capacity: Resources::new(slots, 0),
-            inner: Box::new(lock(&self.drivers).entry(name).or_insert_with(new).clone()),
+            inner: Arc::new(lock(&self.drivers).entry(name).or_insert_with(new).clone()),
             ledger: self.ledger.clone(),
         };
         let agent = configure(Agent::new(&machine, name, Resources::new(slots, 0), driver));

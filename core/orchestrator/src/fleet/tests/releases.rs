@@ -96,7 +96,7 @@ fn earlier_server_refuses_the_folder_of_an_upgraded_one() {
         joining(&p, OTHER).start().await.unwrap().stop().await;
         p.run("w", |it| *it = restarting()).await;
 
-        let refusal = "luthier-fleet 2, not luthier-fleet 1";
+        let refusal = "luthier-fleet 3, not luthier-fleet 1";
         assert_fails(earlier().start().await, ErrorKind::Failed, refusal);
         let _upgraded = joining(&p, OTHER).start().await.unwrap();
     });

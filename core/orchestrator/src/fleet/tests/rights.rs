@@ -83,6 +83,10 @@ fn table(work: &Work<Job>) -> Vec<(Value, &'static str)> {
             json!({"DeleteUnchanged": {"name": name, "uid": uid, "revision": revision}}),
             WRITERS,
         ),
+        (
+            json!({"Relocate": {"name": name, "uid": uid, "place": 1}}),
+            WRITERS,
+        ),
         (json!({"Delete": {"name": name, "uid": uid}}), WRITERS),
         (json!({"Create": {"name": name, "spec": spec}}), WRITERS),
         (
@@ -91,6 +95,10 @@ fn table(work: &Work<Job>) -> Vec<(Value, &'static str)> {
         ),
         (
             json!({"CreateAll": [{"name": name, "spec": spec}]}),
+            WRITERS,
+        ),
+        (
+            json!({"CreateWithFixedSettings": {"name": name, "spec": spec}}),
             WRITERS,
         ),
         (txn(Txn::new().then(Put::new(key, "{}"))), WRITERS),
@@ -137,6 +145,7 @@ fn table(work: &Work<Job>) -> Vec<(Value, &'static str)> {
             json!({"Heartbeat": {"process": process, "offer": Offer::default(), "known": []}}),
             "",
         ),
+        (json!({"RenewLeases": {"process": process}}), ""),
         (json!({"Answer": {"process": process, "ticket": 1}}), ""),
         (json!({"Network": {"process": process}}), ""),
         (json!({"Report": report}), ""),

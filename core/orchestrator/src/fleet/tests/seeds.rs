@@ -5,6 +5,7 @@
 
 mod earlier_agent;
 mod keeper;
+mod stateful;
 
 use super::{model::*, site::SECOND, *};
 use crate::fleet::testing::{Simulation, simulation::model::ModelDriver};
@@ -25,6 +26,11 @@ fn invariants_hold_under_seeded_sickness() {
     run_seeds(luthier_lab::few_or_all(4, 60), |seed| {
         simulation(seed).with_sickness()
     });
+}
+
+#[test]
+fn places_leases_gangs_and_queues_hold_under_seeded_sickness_and_restores() {
+    run_seeds(luthier_lab::few_or_all(6, 150), stateful::simulation);
 }
 
 fn run_seeds(count: u64, simulation: fn(u64) -> Simulation<Newer>) {
@@ -116,7 +122,7 @@ fn draw_spec(rng: &mut Rng) -> Newer {
         stop_seconds: rng.below(6) as u32,
         restarts: rng.below(8).saturating_sub(5) as u32,
         updates_in_place: rng.below(2) == 0,
-        panics_in: String::new(),
+        ..Task::default()
     };
     match rng.below(40) {
         0 => task.panics_in = "describe".into(),

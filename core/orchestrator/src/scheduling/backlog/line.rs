@@ -1,19 +1,26 @@
-//! Refused workloads with the same constraints, by rank, with an index of their requests.
+//! Refused workloads with the same constraints, by queue and rank, with an index of their requests.
 
-use super::Rank;
+use crate::scheduling::queues::{QueueId, Rank};
 use luthier_sched::{PodInfo, Resources};
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 const MAX_BLOCK_MEMBERS: usize = 512;
 
 pub(super) struct Line {
-    /// In order, and none is empty.
-    blocks: Vec<Block>,
+    /// None is empty.
+    lanes: BTreeMap<QueueId, Lane>,
     /// The requests of all members, until two have differed.
     uniform: Option<Resources>,
     /// The requests that were refused since the last event although a gap would hold them. Such a
     /// gap is closed to this line for another reason than its size.
     refused: Vec<Resources>,
+}
+
+/// The members of a line that are in one queue.
+#[derive(Default)]
+pub(super) struct Lane {
+    /// In order, and none is empty.
+    blocks: Vec<Block>,
 }
 
 #[derive(Default)]
@@ -26,18 +33,80 @@ struct Block {
 impl Line {
     pub(super) fn new(requests: &Resources) -> Self {
         Self {
-            blocks: vec![],
+            lanes: BTreeMap::new(),
             uniform: Some(requests.clone()),
             refused: vec![],
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.blocks.is_empty()
+        self.lanes.is_empty()
     }
 
     pub(super) fn is_uniform(&self) -> bool {
         self.uniform.is_some()
+    }
+
+    pub(super) fn lanes(&self) -> impl ExactSizeIterator<Item = (QueueId, &Lane)> {
+        self.lanes.iter().map(|(queue, lane)| (*queue, lane))
+    }
+
+    pub(super) fn lane(&self, queue: QueueId) -> Option<&Lane> {
+        self.lanes.get(&queue)
+    }
+
+    pub(super) fn insert(&mut self, queue: QueueId, rank: Rank, pod: Arc<PodInfo>) {
+        self.uniform.take_if(|requests| *requests != pod.requests);
+        self.lanes.entry(queue).or_default().insert(rank, pod);
+    }
+
+    pub(super) fn remove(&mut self, queue: QueueId, rank: &Rank) {
+        if let Some(lane) = self.lanes.get_mut(&queue) {
+            lane.remove(rank);
+            if lane.blocks.is_empty() {
+                self.lanes.remove(&queue);
+            }
+        }
+    }
+
+    pub(super) fn reopen_gaps(&mut self) {
+        self.refused.clear();
+    }
+
+    /// Returns the first member of each lane that an open gap holds, now that `requests` were refused
+    /// for the member at `rank` of `queue`. In that lane, only those behind it count.
+    pub(super) fn next_fitting(
+        &mut self,
+        (queue, rank): (QueueId, &Rank),
+        requests: &Resources,
+        gaps: &[Resources],
+    ) -> Vec<(QueueId, Rank)> {
+        let mut largest = vec![];
+        for gap in gaps {
+            if self.refused.iter().any(|refused| fits(refused, gap)) {
+                continue;
+            }
+            if fits(requests, gap) {
+                keep_extremes(&mut self.refused, requests, fits);
+            } else {
+                keep_extremes(&mut largest, gap, |a, b| fits(b, a));
+            }
+        }
+        if largest.is_empty() {
+            return vec![];
+        }
+
+        let firsts = self.lanes.iter_mut().filter_map(|(own, lane)| {
+            let after = (*own == queue).then_some(rank);
+            Some((*own, lane.first_fitting(after, &largest)?))
+        });
+        firsts.collect()
+    }
+}
+
+impl Lane {
+    pub(super) fn first(&self) -> &Rank {
+        &self.blocks[0].members[0].0
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Rank> {
@@ -47,10 +116,9 @@ impl Line {
             .map(|(rank, _)| rank)
     }
 
-    pub(super) fn insert(&mut self, rank: Rank, pod: Arc<PodInfo>) {
-        self.uniform.take_if(|requests| *requests != pod.requests);
+    fn insert(&mut self, rank: Rank, pod: Arc<PodInfo>) {
         let at = self.block_of(&rank);
-        if self.is_empty() {
+        if self.blocks.is_empty() {
             self.blocks.push(Block::default());
         }
         let block = &mut self.blocks[at];
@@ -69,7 +137,7 @@ impl Line {
         }
     }
 
-    pub(super) fn remove(&mut self, rank: &Rank) {
+    fn remove(&mut self, rank: &Rank) {
         let at = self.block_of(rank);
         if let Some(block) = self.blocks.get_mut(at)
             && let Ok(found) = block.members.binary_search_by(|(own, _)| own.cmp(rank))
@@ -86,39 +154,14 @@ impl Line {
         blocks.find_map(|block| Some(&block.members.get(block.behind(rank))?.0))
     }
 
-    pub(super) fn reopen_gaps(&mut self) {
-        self.refused.clear();
-    }
-
-    /// Returns the first member behind `rank`, whose `requests` were refused, that an open gap holds.
-    pub(super) fn next_fitting(
-        &mut self,
-        rank: &Rank,
-        requests: &Resources,
-        gaps: &[Resources],
-    ) -> Option<Rank> {
-        let mut largest = vec![];
-        for gap in gaps {
-            if self.refused.iter().any(|refused| fits(refused, gap)) {
-                continue;
-            }
-            if fits(requests, gap) {
-                keep_extremes(&mut self.refused, requests, fits);
-            } else {
-                keep_extremes(&mut largest, gap, |a, b| fits(b, a));
-            }
-        }
-        if largest.is_empty() {
-            return None;
-        }
-
-        let has_gap = |requests: &Resources| largest.iter().any(|gap| fits(requests, gap));
-        let first = self.block_of(rank);
+    fn first_fitting(&mut self, after: Option<&Rank>, gaps: &[Resources]) -> Option<Rank> {
+        let has_gap = |requests: &Resources| gaps.iter().any(|gap| fits(requests, gap));
+        let first = after.map_or(0, |rank| self.block_of(rank));
         for block in &mut self.blocks[first..] {
             if !block.smallest.iter().any(has_gap) {
                 continue;
             }
-            let behind = &block.members[block.behind(rank)..];
+            let behind = &block.members[after.map_or(0, |rank| block.behind(rank))..];
             if let Some((found, _)) = behind.iter().find(|(_, pod)| has_gap(&pod.requests)) {
                 return Some(found.clone());
             }

@@ -97,7 +97,7 @@ impl Reach {
         lines
     }
 
-    fn widen(&mut self, line: u64) {
+    pub(super) fn widen(&mut self, line: u64) {
         self.remove(line);
         self.wide.insert(line);
     }

@@ -1,13 +1,20 @@
 //! Turns the scheduler's decision about one workload into reserved room and writes.
 
-use super::{Plan, Planner, Write, claims::Claim, with_host};
+use super::{Known, Plan, Planner, Write, claims::Claim, gangs::INCOMPLETE, with_host};
 use crate::{
     Record, Workload,
-    scheduling::{Fault, affinity::Hidden, message::true_messages, rooms::Use},
+    scheduling::{
+        Fault,
+        affinity::{Hidden, PLUGIN},
+        message::true_messages,
+        queues::Obstacle,
+        rooms::Use,
+    },
 };
 use luthier_env::MonotonicTime;
 use luthier_sched::{
-    Decision, ExtenderResponse, PodInfo, PodUid, Rejection, Snapshot, plugins::NodeUnschedulable,
+    Decision, ExtenderResponse, PodInfo, PodUid, Rejection, Scheduler, Snapshot, Ticket,
+    plugins::NodeUnschedulable,
 };
 use std::sync::Arc;
 
@@ -44,6 +51,31 @@ impl<W: Workload> Planner<W> {
 
         let claim = self.claims.remove(&pod.uid);
         let had_claim = claim.is_some();
+        let known = &self.known[&pod.uid];
+        let members = self.backlog.gang(&pod.uid).to_vec();
+        if known.gang.is_some() && members.is_empty() {
+            self.backlog.shelve(now, &pod.uid);
+            plan.writes
+                .extend(self.explain(&pod.uid, &[INCOMPLETE.to_owned()]));
+            return Ok(());
+        }
+        if known.fault.is_none()
+            && let Some(obstacle) = known
+                .obstacle
+                .as_deref()
+                .cloned()
+                .or_else(|| self.backlog.admit(&pod.uid))
+        {
+            self.hold_back(now, pod, &obstacle, plan);
+            return Ok(());
+        }
+        if known.is_resizing {
+            return self.decide_resize(now, pod, plan);
+        }
+        if !members.is_empty() {
+            return self.decide_gang(now, &members, plan);
+        }
+
         // It gets no further victims while earlier ones are stopping.
         let claim = claim.filter(|claim| {
             let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));
@@ -80,27 +112,69 @@ impl<W: Workload> Planner<W> {
                 }
             }
             Choice::Preempt(_, _, why) | Choice::Wait(why) => {
-                let reserved = if is_moving {
-                    None
-                } else {
-                    self.try_to_reserve(now, pod, &why)
-                };
-                let cluster = &self.rooms.cluster;
-                let is_new = self.backlog.refused(now, &pod.uid, &why, false, cluster);
-                if is_new || had_claim || reserved.is_some() {
-                    plan.refused.push(pod.uid.0.to_string());
-                    let why = NodeUnschedulable::explain_closed_nodes(why, cluster);
-                    let mut messages = true_messages(&why);
-                    if let Some(host) = reserved {
-                        let note = format!(" Room on {host} is reserved for it.");
-                        messages.iter_mut().for_each(|text| text.push_str(&note));
-                    }
-                    plan.writes.extend(self.explain(&pod.uid, &messages));
-                }
-                self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
+                self.refuse(now, pod, why, had_claim, plan);
             }
         }
         Ok(())
+    }
+
+    /// Parks a workload or a gang that fits nowhere. Its message `is_stale` if it had a claim.
+    pub(super) fn refuse(
+        &mut self,
+        now: MonotonicTime,
+        pod: &Arc<PodInfo>,
+        why: Rejection,
+        is_stale: bool,
+        plan: &mut Plan<W>,
+    ) {
+        let is_moving = self.known[&pod.uid].record.host().is_some();
+        let reserved = if is_moving {
+            None
+        } else {
+            self.try_to_reserve(now, pod, &why)
+        };
+        let cluster = &self.rooms.cluster;
+        let is_new = self.backlog.refused(now, &pod.uid, &why, false, cluster);
+        if is_new || is_stale || reserved.is_some() {
+            plan.refused.push(pod.uid.0.to_string());
+            let why = NodeUnschedulable::explain_closed_nodes(why, cluster);
+            let mut messages = true_messages(&why);
+            let is_gang = !self.backlog.gang(&pod.uid).is_empty();
+            for text in &mut messages {
+                if is_gang {
+                    text.insert_str(0, "its gang does not fit as a whole: ");
+                }
+                if let Some(hosts) = &reserved {
+                    text.push_str(&format!(" Room on {hosts} is reserved for it."));
+                }
+            }
+            plan.writes.extend(self.explain_all(&pod.uid, &messages));
+        }
+        self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
+    }
+
+    /// Parks a workload or a gang that its queue does not admit.
+    fn hold_back(
+        &mut self,
+        now: MonotonicTime,
+        pod: &PodInfo,
+        obstacle: &Obstacle,
+        plan: &mut Plan<W>,
+    ) {
+        let reason = obstacle.to_string();
+        self.end_reservation_of(&pod.uid);
+        if let Obstacle::Full(..) = obstacle {
+            let mut why = Rejection::default();
+            why.refuse_pod(PLUGIN, reason.as_str());
+            self.backlog
+                .refused(now, &pod.uid, &why, false, &self.rooms.cluster);
+        } else {
+            self.backlog.shelve(now, &pod.uid);
+        }
+        // The room that has woken it may serve another queue.
+        self.backlog.wake_other_lane(&pod.uid);
+        plan.refused.push(pod.uid.0.to_string());
+        plan.writes.extend(self.explain_all(&pod.uid, &[reason]));
     }
 
     /// Asks the scheduler about the cluster or a `variant` of it, and checks its decision.
@@ -116,7 +190,13 @@ impl<W: Workload> Planner<W> {
         // A scheduler may ignore constraints, but cannot choose a host that it does not see.
         let whole = variant.unwrap_or(&self.rooms.cluster);
         let hidden = match self.supervisor {
-            Some(_) => Hidden::new(pod, &known.avoided, whole, &self.labels.by_host),
+            Some(_) => Hidden::new(
+                pod,
+                &known.avoided,
+                known.needs_current_host,
+                whole,
+                &self.labels.by_host,
+            ),
             None => Hidden::default(),
         };
         let narrowed = hidden.narrow(whole);
@@ -148,16 +228,14 @@ impl<W: Workload> Planner<W> {
                 Ok(Choice::Preempt(name(*node)?, victims.clone(), why))
             }
             Decision::Wait(why) => Ok(Choice::Wait(hidden.explain(why.clone()))),
-            Decision::Ask { ticket, .. } | Decision::AskToPreempt { ticket, .. } => {
-                let refusal = ExtenderResponse::Refused(Fault::NeedsExtender.to_string());
-                self.rooms.scheduler.resume(*ticket, refusal, cluster);
-                Err(Fault::NeedsExtender)
-            }
+            Decision::Ask { ticket, .. } | Decision::AskToPreempt { ticket, .. } => Err(
+                refuse_extender(&mut *self.rooms.scheduler, *ticket, cluster),
+            ),
             _ => Err(invalid()),
         }
     }
 
-    fn bind(
+    pub(super) fn bind(
         &mut self,
         pod: &Arc<PodInfo>,
         usage: Use,
@@ -175,8 +253,8 @@ impl<W: Workload> Planner<W> {
         self.spend_trial(&host);
         Ok(Write {
             updates,
-            host: Some((host, created)),
-            reserved: Some((pod.clone(), usage)),
+            host: Some((host.clone(), created)),
+            reserved: vec![(pod.clone(), usage, host)],
         })
     }
 
@@ -248,25 +326,47 @@ impl<W: Workload> Planner<W> {
         Ok(Some(Write {
             updates: unbound,
             host: Some((host, created)),
-            reserved: None,
+            reserved: vec![],
         }))
     }
 
-    /// Returns the write that gives a pending workload the first of `reasons`, unless it has one.
+    /// [Explains](Self::explain) the wait of a workload, or of each member of the gang that it leads.
+    pub(super) fn explain_all(&self, uid: &PodUid, reasons: &[String]) -> Vec<Write<W>> {
+        let others = self.backlog.gang(uid).iter().skip(1).map(|pod| &pod.uid);
+        let all = [uid].into_iter().chain(others);
+        all.filter_map(|uid| self.explain(uid, reasons)).collect()
+    }
+
+    /// Returns the write that gives a waiting workload the first of `reasons`, unless it has one.
     pub(super) fn explain(&self, uid: &PodUid, reasons: &[String]) -> Option<Write<W>> {
-        let record = &self.known[uid].record;
+        let Known {
+            record,
+            is_resizing,
+            ..
+        } = &self.known[uid];
         let json = |value: &W| serde_json::to_vec(value).unwrap_or_default();
         let stored = json(record.value());
         let is_stored = |reason: &String| json(&with_reason(record, reason).1) == stored;
-        if record.host().is_some() || reasons.iter().any(is_stored) {
+        if (record.host().is_some() && !is_resizing) || reasons.iter().any(is_stored) {
             return None;
         }
         Some(Write {
             updates: vec![with_reason(record, reasons.first()?)],
             host: None,
-            reserved: None,
+            reserved: vec![],
         })
     }
+}
+
+/// Ends a decision that waits for an extender.
+pub(super) fn refuse_extender(
+    scheduler: &mut dyn Scheduler,
+    ticket: Ticket,
+    cluster: &Snapshot,
+) -> Fault {
+    let refusal = ExtenderResponse::Refused(Fault::NeedsExtender.to_string());
+    scheduler.resume(ticket, refusal, cluster);
+    Fault::NeedsExtender
 }
 
 fn with_reason<W: Workload>(record: &Arc<Record<W>>, reason: &str) -> (Arc<Record<W>>, W) {

@@ -1,25 +1,41 @@
 //! Keeps room on one host for the first overdue workload that could get it there.
 //!
-//! The reservation is a pod in the snapshot, which only the workloads behind its holder see. They
+//! A gang reserves on as many hosts as it needs. The reservation is a pod in the snapshot for each, which only the workloads behind its holder see. They
 //! can still use whatever the holder does not need. The module `overtaking` has the timers.
 
 use super::{Planner, decisions::Choice};
 use crate::{
     Workload,
-    scheduling::{affinity::selects, backlog::Rank, rooms::Use},
+    scheduling::{affinity::selects, rooms::Use},
 };
 use luthier_env::MonotonicTime;
-use luthier_sched::{Event, LabelMap, NodeId, NodeSet, PodInfo, PodUid, Rejection};
+use luthier_sched::{Event, LabelMap, NodeId, NodeSet, PodInfo, PodUid, Rejection, Snapshot};
 use std::{sync::Arc, time::Duration};
 
 /// The time between two searches of all hosts for one workload. Each takes a step for every run.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(super) struct Reserved {
-    rank: Rank,
-    pub(super) host: String,
-    /// The holder as the workloads behind it see it.
-    pub(super) pod: Arc<PodInfo>,
+    pub(super) holder: PodUid,
+    /// The host of the holder and of each other member of its gang, with the pod as the workloads
+    /// behind it see it.
+    rooms: Vec<(String, Arc<PodInfo>)>,
+}
+
+impl Reserved {
+    pub(super) fn is_on(&self, host: &str) -> bool {
+        self.rooms.iter().any(|(own, _)| own == host)
+    }
+
+    /// Returns its hosts for a message.
+    fn hosts(&self) -> String {
+        let first = &self.rooms[0].0;
+        if self.rooms.iter().all(|(host, _)| host == first) {
+            first.clone()
+        } else {
+            format!("{first} and other agents")
+        }
+    }
 }
 
 impl<W: Workload> Planner<W> {
@@ -40,7 +56,7 @@ impl<W: Workload> Planner<W> {
 
     /// Returns the workload that has the reservation.
     pub(super) fn holder(&self) -> Option<&PodUid> {
-        self.reserved.as_ref().map(|reserved| &reserved.pod.uid)
+        self.reserved.as_ref().map(|reserved| &reserved.holder)
     }
 
     /// Prepares the snapshot for an attempt of `pod`.
@@ -48,23 +64,23 @@ impl<W: Workload> Planner<W> {
         let Some(reserved) = &self.reserved else {
             return;
         };
-        let rank = self.backlog.rank(&pod.uid);
-        if rank.is_none_or(|rank| rank <= reserved.rank) {
-            self.rooms.free(&Use::Reserved.uid(&reserved.pod.uid));
-            return;
+        let is_ahead = self.backlog.precedes(&pod.uid, &reserved.holder);
+        for (host, held) in &reserved.rooms {
+            if is_ahead {
+                self.rooms.free(&Use::Reserved.uid(&held.uid));
+                continue;
+            }
+            // The holder may never run there, so it must not attract others.
+            let mut shown = held.clone();
+            if pod.near.iter().any(|term| selects(term, &shown)) {
+                Arc::make_mut(&mut shown).labels = LabelMap::default();
+            }
+            self.rooms
+                .take(&shown, Use::Reserved, host, self.rooms.latest);
         }
-
-        // The holder may never run there, so it must not attract others.
-        let mut shown = reserved.pod.clone();
-        if pod.near.iter().any(|term| selects(term, &shown)) {
-            Arc::make_mut(&mut shown).labels = LabelMap::default();
-        }
-        let latest = self.rooms.latest;
-        self.rooms
-            .take(&shown, Use::Reserved, &reserved.host, latest);
     }
 
-    /// Gives the reservation to `pod`, which was refused, if it is its turn. Returns the host if it
+    /// Gives the reservation to `pod`, which was refused, if it is its turn. Returns the hosts if it
     /// then has it.
     pub(super) fn try_to_reserve(
         &mut self,
@@ -76,23 +92,36 @@ impl<W: Workload> Planner<W> {
         if !self.overtaking.refused(created) {
             return None;
         }
-        let rank = self.backlog.rank(&pod.uid)?;
-        if let Some(reserved) = self.reserved.as_ref().filter(|it| it.rank <= rank) {
-            return (reserved.rank == rank).then(|| reserved.host.clone());
+        match &self.reserved {
+            Some(reserved) if reserved.holder == pod.uid => return Some(reserved.hosts()),
+            Some(reserved) if !self.backlog.precedes(&pod.uid, &reserved.holder) => return None,
+            _ if !self.backlog.has_turn(&pod.uid) => return None,
+            _ => {}
         }
 
-        let host = self.find_host(now, pod, why)?;
+        let mut members = self.backlog.gang(&pod.uid).to_vec();
+        let hosts = self.find_hosts(now, pod, &members, why)?;
+        if members.is_empty() {
+            members.push(pod.clone());
+        }
         self.end_reservation();
         let is_waiting = |name: &str| self.backlog.get(&PodUid(name.into())).is_some();
-        self.overtaking
-            .reserve((&pod.uid.0, created), &host, self.rooms.latest, is_waiting);
-        self.reserved = Some(Reserved {
-            rank,
-            host: host.clone(),
-            // Spread constraints do not count a terminating pod.
-            pod: Arc::new(PodInfo::clone(pod).with_terminating(true)),
+        self.overtaking.reserve(
+            (&pod.uid.0, created),
+            &hosts[0],
+            self.rooms.latest,
+            is_waiting,
+        );
+
+        // Spread constraints do not count a terminating pod.
+        let shown = members
+            .iter()
+            .map(|pod| Arc::new(PodInfo::clone(pod).with_terminating(true)));
+        let reserved = self.reserved.insert(Reserved {
+            holder: pod.uid.clone(),
+            rooms: hosts.into_iter().zip(shown).collect(),
         });
-        Some(host)
+        Some(reserved.hosts())
     }
 
     /// Records that a workload has found room.
@@ -109,12 +138,14 @@ impl<W: Workload> Planner<W> {
 
     /// Frees the reserved room. Its timer keeps running, for the holder or the next.
     pub(super) fn end_reservation(&mut self) {
-        let Some(Reserved { host, pod, .. }) = self.reserved.take() else {
+        let Some(Reserved { holder, rooms }) = self.reserved.take() else {
             return;
         };
-        self.rooms.free(&Use::Reserved.uid(&pod.uid));
-        self.backlog.reconsider(&pod.uid);
-        self.notify(&Event::PodRemoved(pod), &host);
+        self.backlog.reconsider(&holder);
+        for (host, pod) in rooms {
+            self.rooms.free(&Use::Reserved.uid(&pod.uid));
+            self.notify(&Event::PodRemoved(pod), &host);
+        }
     }
 
     /// Returns the hosts whose refusal may end with their runs.
@@ -125,13 +156,15 @@ impl<W: Workload> Planner<W> {
         }
     }
 
-    /// Returns a host that would take `pod` once the runs that are not lasting have ended.
-    fn find_host(
+    /// Returns a host that would take `pod`, or one for each member of its `gang`, once the runs that
+    /// are not lasting have ended.
+    fn find_hosts(
         &mut self,
         now: MonotonicTime,
         pod: &Arc<PodInfo>,
+        gang: &[Arc<PodInfo>],
         why: &Rejection,
-    ) -> Option<String> {
+    ) -> Option<Vec<String>> {
         if now < self.known[&pod.uid].next_search {
             return None;
         }
@@ -147,30 +180,44 @@ impl<W: Workload> Planner<W> {
             let runs = rooms.cluster.pods(*node).len();
             (is_other, rooms.shortfall(pod, *node), runs)
         })?;
-        let host = self
-            .choose_after_runs_end(pod, &[best])
-            .or_else(|| self.choose_after_runs_end(pod, &nodes));
-        if host.is_none() {
+        let hosts = if gang.is_empty() {
+            let host = self.choose_after_runs_end(pod, &[best]);
+            let host = host.or_else(|| self.choose_after_runs_end(pod, &nodes));
+            host.map(|host| vec![host])
+        } else {
+            let all = Vec::from_iter(rooms.cluster.nodes().iter());
+            let emptied = self.after_runs_end(gang, &all);
+            self.choose_gang(gang, Some(&emptied))
+                .ok()
+                .and_then(Result::ok)
+        };
+        if hosts.is_none() {
             self.known.get_mut(&pod.uid)?.next_search = now + SEARCH_INTERVAL;
         }
-        host
+        hosts
     }
 
-    /// Asks the scheduler for a host, as if `nodes` had only their lasting runs and those that
-    /// `pod` must be near.
     fn choose_after_runs_end(&mut self, pod: &Arc<PodInfo>, nodes: &[NodeId]) -> Option<String> {
+        let emptied = self.after_runs_end(std::slice::from_ref(pod), nodes);
+        match self.choose(pod, Some(&emptied)) {
+            Ok(Choice::Bind(host)) => Some(host),
+            _ => None,
+        }
+    }
+
+    /// Returns the cluster as if `nodes` had only their lasting runs, and those that `pods` must be
+    /// near.
+    fn after_runs_end(&self, pods: &[Arc<PodInfo>], nodes: &[NodeId]) -> Snapshot {
+        let terms = Vec::from_iter(pods.iter().flat_map(|pod| &pod.near));
         let mut emptied = self.rooms.cluster.fork();
         for node in nodes {
             for run in self.rooms.cluster.pods(*node) {
-                let is_needed = pod.near.iter().any(|term| selects(term, run));
+                let is_needed = terms.iter().any(|term| selects(term, run));
                 if !is_needed && !self.rooms.is_lasting(&run.uid) {
                     emptied.remove_pod(&run.uid, *node);
                 }
             }
         }
-        match self.choose(pod, Some(&emptied)) {
-            Ok(Choice::Bind(host)) => Some(host),
-            _ => None,
-        }
+        emptied
     }
 }

@@ -116,18 +116,21 @@ impl<W: Workload> Planner<W> {
         if new == old {
             return None;
         }
+        self.backlog
+            .queues
+            .set_capacity(Some(&old.allocatable), Some(&new.allocatable));
         self.rooms.cluster.set_node(new.clone());
         Some(Event::NodeChanged { old, new })
     }
 
-    fn info(&self, host: &str) -> Option<Arc<NodeInfo>> {
+    pub(super) fn info(&self, host: &str) -> Option<Arc<NodeInfo>> {
         let cluster = &self.rooms.cluster;
         cluster.info(cluster.node(host)?).cloned()
     }
 }
 
 /// The contract of a scheduler covers room, and not the flag `unschedulable`.
-fn closed(host: &NodeInfo) -> NodeInfo {
+pub(super) fn closed(host: &NodeInfo) -> NodeInfo {
     let mut host = host.clone();
     host.allocatable.pods = 0;
     host.with_unschedulable(true)

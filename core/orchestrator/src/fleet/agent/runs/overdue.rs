@@ -1,4 +1,4 @@
-//! The only stop that an agent makes without a verdict: that of a run past its deadline.
+//! The stop of a run past its deadline, which needs no verdict.
 
 use super::{BACKOFF, Runs};
 use crate::fleet::{

@@ -7,9 +7,11 @@ use crate::{
         error::{Error, ErrorKind, Result},
         names::check_name,
         protocol::{Availability, Offer, Probation, Process},
-        server::records::{AGENTS, AVAILABILITY, HOSTS, PROBATIONS, decode, name_of},
+        run::GangMember,
+        server::records::{AGENTS, AVAILABILITY, HOSTS, LAPSES, PROBATIONS, decode, name_of},
     },
 };
+use futures::future::try_join_all;
 use luthier_membership::{AgentId, MachineState, Permit, Roster};
 use luthier_store::{
     Compare, Delete, KeyRange, KeyValue, Put, RangeRequest, Revision, Store, StoreExt, Txn,
@@ -73,6 +75,39 @@ impl Agents {
         let txn = permit.txn().when(unchanged(setting_key, setting.as_ref()));
         let put = Put::new(key, value).with_lease(lease);
         self.store.txn(txn.then(put)).await.map(drop)
+    }
+
+    /// Deletes the mark by which the leader would count the agent's leased runs as stopped.
+    pub(super) async fn renew_run_leases(&self, permit: &Permit<'_>) -> Result<()> {
+        let key = format!("{LAPSES}{}", permit.name);
+        // The read is linearizable, and the usual renewal needs no write.
+        if self
+            .store
+            .get(key.clone())
+            .await
+            .map_err(Error::store)?
+            .is_some()
+        {
+            self.store.delete(key).await.map_err(Error::store)?;
+        }
+        Ok(())
+    }
+
+    /// Adds to each peer the address of its agent.
+    pub(super) async fn add_addresses(&self, peers: &mut [GangMember]) -> Result<()> {
+        let agents = BTreeSet::from_iter(peers.iter().map(|peer| peer.agent.clone()));
+        let reads = agents
+            .iter()
+            .map(|it| self.store.get(format!("{HOSTS}{it}")));
+        let offers = try_join_all(reads).await.map_err(Error::store)?;
+        for kv in offers.iter().flatten() {
+            let agent = name_of(HOSTS, kv);
+            let address = decode::<Offer>(kv)?.address;
+            for peer in peers.iter_mut().filter(|peer| peer.agent == agent) {
+                peer.address = address;
+            }
+        }
+        Ok(())
     }
 
     /// Stores an agent's availability, together with the copy in its offer.
@@ -163,7 +198,7 @@ impl Agents {
 
     pub(super) async fn remove(&self, name: &str) -> Result<()> {
         check_name(name)?;
-        let owned = [HOSTS, AVAILABILITY, PROBATIONS]
+        let owned = [HOSTS, AVAILABILITY, PROBATIONS, LAPSES]
             .map(|prefix| KeyRange::one(format!("{prefix}{name}")));
         self.roster
             .remove(name, &owned)

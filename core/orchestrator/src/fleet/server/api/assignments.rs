@@ -10,7 +10,7 @@ use crate::{
     Mirror, Record,
     fleet::{
         error::Result,
-        names::RunId,
+        names::{RELEASE, RunId},
         protocol::{Assignments, EXCHANGE_TIMEOUT, Extent, HEARTBEAT_INTERVAL, Invitation, Offer},
         server::records::BY_AGENT,
         status::Entry,
@@ -297,18 +297,25 @@ fn runs_of<'a, W: Spec>(entry: &'a Record<Entry<W>>, agent: &str) -> Vec<(RunId<
     let strays = entry.status.strays().filter(|(on, _)| *on == agent);
     let strays = strays.map(|(_, run)| (run, false));
     let wanted = entry.wanted_run(agent).map(|run| (run, true));
+    let release = entry
+        .status
+        .has_release_for(agent)
+        .then_some((RELEASE, false));
 
-    let runs = strays.chain(wanted).map(|(run, is_current)| {
-        let id = RunId {
-            name: entry.name(),
-            uid: entry.uid(entry.kv.created),
-            run,
-        };
-        // Nothing but a change of this flag makes an agent of an earlier release report.
-        let is_wanted =
-            is_current && !entry.status.is_outdated() && !entry.status.is_marked_overdue();
-        let version = is_current.then(|| entry.status.version());
-        (id, Assignment { is_wanted, version })
-    });
+    let runs = strays
+        .chain(release)
+        .chain(wanted)
+        .map(|(run, is_current)| {
+            let id = RunId {
+                name: entry.name(),
+                uid: entry.uid(entry.kv.created),
+                run,
+            };
+            // Nothing but a change of this flag makes an agent of an earlier release report.
+            let is_wanted =
+                is_current && !entry.status.is_outdated() && !entry.status.is_marked_overdue();
+            let version = is_current.then(|| entry.status.version());
+            (id, Assignment { is_wanted, version })
+        });
     runs.collect()
 }

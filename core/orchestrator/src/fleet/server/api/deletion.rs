@@ -3,7 +3,8 @@
 //! A deletion is first recorded, so that the work keeps its name and its room until its runs have
 //! stopped. A full store takes no such record. The work is then removed at once, as by a deletion
 //! with `--force` in Kubernetes: its agents stop the runs that no server knows, and begin no others
-//! until then. That cannot keep a successor on another agent waiting, so exclusive work stays.
+//! until then. That cannot keep a successor on another agent waiting, so exclusive work stays. Nor
+//! can it release a disk, or stop the rest of a gang, so such work stays too.
 
 use super::{Api, watch};
 use crate::Workload;
@@ -93,11 +94,14 @@ impl<W: Spec> Api<W> {
 
     /// Removes a work whose runs may be alive. Returns `false` after a conflict.
     async fn remove(&self, name: &str, seen: &KeyValue, entry: &Entry<W>) -> Result<bool> {
-        for agent in entry.agents_of_exclusive_strays() {
+        let places = entry.status.left_places().map(|(agent, _)| agent);
+        let mut agents = Vec::from_iter(entry.agents_of_exclusive_strays().chain(places));
+        agents.extend(entry.status.seated_agent(name));
+        for agent in agents {
             let registration = self.store.get(format!("{AGENTS}{agent}")).await;
             if registration.map_err(Error::store)?.is_some() {
                 let why = format!(
-                    "the store is too full to record that this exclusive work must stop on {agent}; \
+                    "the store is too full to record that this work must stop on {agent}; \
                      first delete other work or keys, raise the quota, or remove that agent"
                 );
                 return Err(Error::new(ErrorKind::Failed, "delete", name, why));

@@ -22,6 +22,21 @@ impl<W: Spec> Api<W> {
         Err(Error::new(ErrorKind::Invalid, op, name, why))
     }
 
+    /// Refuses work with a kept place, a lease, a gang or a queue while a server would ignore that.
+    pub(super) async fn check_fixed_settings(&self, name: &str) -> Result<()> {
+        let lacking = self.servers.without_fixed_settings().await;
+        let lacking = lacking.map_err(Error::store)?;
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let why = format!(
+            "the fleet has servers of a release without kept places, leases, gangs and queues; \
+             upgrade or remove {}",
+            lacking.join(", ")
+        );
+        Err(Error::new(ErrorKind::Invalid, "create", name, why))
+    }
+
     /// Refuses the join of an earlier server while there is work that it would damage.
     pub(super) async fn check_earlier_join(&self) -> Result<()> {
         // A current server also joins in this way, after an earlier one has rejected its request.

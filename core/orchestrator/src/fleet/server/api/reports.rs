@@ -9,7 +9,10 @@ use crate::fleet::{
     error::{Error, ErrorKind, Result},
     names::{RunId, check_name},
     protocol::{MAX_BATCH_REPORTS, Observation, Outcome, Process, Report, Verdict},
-    server::records::{decode, write_entry},
+    server::{
+        backend::Servers,
+        records::{WORK, decode, write_entry},
+    },
     spec::Json,
     status::{Entry, Event, Received, Stamp},
     work::Spec,
@@ -17,11 +20,12 @@ use crate::fleet::{
 use futures::future::{join_all, try_join_all};
 use luthier_env::error_chain;
 use luthier_membership::{AgentId, MachineState, Permit};
-use luthier_store::{Compare, Op, Txn};
+use luthier_store::{Compare, KeyRange, Op, RangeRequest, Revision, Txn};
 use std::{borrow::Cow, collections::BTreeSet};
 
 /// The size of the entries after which a transaction takes no more. etcd accepts 1.5 MiB.
 const MAX_TXN_BYTES: usize = 512 << 10;
+const MAX_PEER_BYTES: usize = 200;
 
 /// The effect of a report, before it is stored.
 struct Decision<'a> {
@@ -110,7 +114,9 @@ impl<W: Spec> Api<W> {
         let Some(id) = RunId::parse(&report.run).filter(|id| check_name(id.name).is_ok()) else {
             return Ok(Decision::unchanged(Verdict::Stop));
         };
-        let Some(kv) = self.read(id.name).await? else {
+        let read = RangeRequest::new(KeyRange::one(format!("{WORK}{}", id.name)));
+        let mut found = self.store.range(read).await.map_err(Error::store)?;
+        let Some(kv) = found.kvs.pop() else {
             return Ok(Decision::unchanged(Verdict::Stop));
         };
         let mut entry: Entry<W> = decode(&kv)?;
@@ -135,6 +141,8 @@ impl<W: Spec> Api<W> {
         let received = Received {
             agent,
             is_legacy: !report.takes_updates,
+            takes_terms: report.takes_terms,
+            fence: self.fence_at(found.revision),
             is_past_deadline: report.is_past_deadline,
             is_agent_to_blame,
             blames_machine: report.blames_machine,
@@ -146,7 +154,14 @@ impl<W: Spec> Api<W> {
             detail: report.detail.as_ref(),
             time,
         };
-        let effects = entry.apply(Event::Reported(&received));
+        let mut effects = entry.apply(Event::Reported(&received));
+        if let Some(terms) = effects
+            .verdict
+            .terms_mut()
+            .filter(|it| !it.peers.is_empty())
+        {
+            Box::pin(self.agents.add_addresses(&mut terms.peers)).await?;
+        }
         if !effects.must_store && !is_newly_exposed {
             return Ok(Decision::unchanged(effects.verdict));
         }
@@ -168,6 +183,17 @@ impl<W: Spec> Api<W> {
         })
     }
 
+    /// Returns the fence of a run that begins after the store has reached `revision`.
+    ///
+    /// Raft skips the revisions that a restore has lost. The user's store may repeat them, but its
+    /// restore has a number that is above the time in microseconds, and so above all lost fences.
+    fn fence_at(&self, revision: Revision) -> u64 {
+        match self.servers {
+            Servers::Raft(_) => revision.0,
+            Servers::Plugged(_) => revision.0.saturating_add(self.restored),
+        }
+    }
+
     /// Returns `false` after a conflict.
     async fn commit(&self, batch: Batch<'_>) -> Result<bool> {
         if batch.names.is_empty() {
@@ -182,7 +208,8 @@ fn spec_bytes(verdict: &Verdict<Json>) -> usize {
     match verdict {
         Verdict::Start(spec) | Verdict::Update(_, spec) => spec.get().len(),
         Verdict::Timed(_, verdict) => spec_bytes(verdict),
-        Verdict::Keep | Verdict::Stop => 0,
+        Verdict::StartWith(terms, spec) => spec.get().len() + terms.peers.len() * MAX_PEER_BYTES,
+        Verdict::Keep | Verdict::Stop | Verdict::Release(_) => 0,
     }
 }
 

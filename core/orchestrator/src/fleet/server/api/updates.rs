@@ -1,4 +1,4 @@
-//! The request that changes a work only if it is as its client has seen it.
+//! The requests that change a work only if it is as its client has seen it.
 
 use super::Api;
 use crate::{
@@ -12,6 +12,7 @@ use crate::{
         work::{Spec, Work},
     },
 };
+use luthier_store::Txn;
 
 impl<W: Spec> Api<W> {
     pub(super) async fn update(&self, name: &str, update: &Update) -> Result<Work<Json>> {
@@ -48,6 +49,35 @@ impl<W: Spec> Api<W> {
             let txn = self.hold_after_restore(&mut entry).await?;
             if self.write(txn, name, kv.modified, &entry).await? {
                 tracing::info!(work = name, agent = entry.host(), "the spec is updated");
+            }
+        }
+    }
+
+    /// Ends the work's kept place if that still has the number `place`.
+    pub(super) async fn relocate(&self, name: &str, uid: u64, place: u64) -> Result<()> {
+        let refusal = |kind, why: &str| Error::new(kind, "relocate", name, why);
+        loop {
+            let missing = || refusal(ErrorKind::NotFound, "no such work");
+            let kv = self.read(name).await?.ok_or_else(missing)?;
+            let mut entry: Entry<W> = decode(&kv)?;
+            if entry.uid(kv.created) != uid {
+                return Err(missing());
+            }
+            if entry
+                .status
+                .kept_place()
+                .is_none_or(|(_, own)| own != place)
+            {
+                return Ok(());
+            }
+            if entry.is_finished() {
+                let why = "it has exited; delete it to release its place";
+                return Err(refusal(ErrorKind::Invalid, why));
+            }
+
+            entry.apply(Event::Relocated(place));
+            if self.write(Txn::new(), name, kv.modified, &entry).await? {
+                tracing::info!(work = name, "the work gives up its kept place");
             }
         }
     }

@@ -50,6 +50,8 @@ pub(in crate::fleet::server) struct Membership {
     pub(in crate::fleet::server) join_gate: Arc<JoinGate>,
     #[cfg(test)]
     pub(in crate::fleet::server) poses_as_earlier: bool,
+    #[cfg(test)]
+    pub(in crate::fleet::server) poses_as_previous: bool,
 }
 
 /// A function that starts a backend, and returns it with its store.
@@ -107,6 +109,8 @@ impl Membership {
             let mut earlier = network.with_name("");
             earlier.defers_vote = false;
             earlier
+        } else if self.poses_as_previous {
+            network.with_name(format!("v2/{}", ports.advertised))
         } else {
             network
         };

@@ -35,6 +35,9 @@ pub(in crate::fleet::server) struct Listing {
     /// Whether its release reports its health.
     #[serde(default)]
     pub(super) has_monitor: bool,
+    /// Whether its release has kept places, leases, gangs and queues.
+    #[serde(default)]
+    pub(super) has_fixed_settings: bool,
 }
 
 /// Rejects a store that lacks a feature. It writes nothing, and waits while the store is unavailable.
@@ -157,6 +160,7 @@ impl Upkeep {
             addresses: self.addresses.clone(),
             renewed: time.latest.0,
             has_monitor: true,
+            has_fixed_settings: true,
         };
         let value = encode(&key, &listing)?;
         self.store.put(key, value).await.map(drop)

@@ -94,7 +94,8 @@ impl<W: Spec> Eviction<W> {
             MachineState::Lost if self.agents.get(agent).is_none() => Presence::Removed,
             MachineState::Lost => {
                 let entries = self.work.by_index(BY_AGENT, agent);
-                let has_work = entries.iter().any(|entry| entry.status.is_bound_to(agent));
+                let mut statuses = entries.iter().map(|entry| &entry.status);
+                let has_work = statuses.any(|it| it.is_bound_to(agent) && !it.waits_at_home());
                 Presence::Silent { has_work }
             }
             MachineState::Quarantined => Presence::Failing,

@@ -1,4 +1,5 @@
-//! The loop that gives runs their readiness back when their agent is no longer silent.
+//! The loop that gives runs their readiness back when their agent is no longer silent, and lets work
+//! with a kept place start again after a drain.
 //!
 //! Every server runs it, because a leader of an earlier release would leave the readiness withdrawn.
 //! The store checks all that a write relies on, so it needs no term.
@@ -7,7 +8,7 @@ use super::Mirrors;
 use crate::{
     Mirror, Record,
     fleet::{
-        protocol::Offer,
+        protocol::{Availability, Offer},
         server::records::{UNHEARD, write_entry},
         status::{Entry, Event},
         work::Spec,
@@ -68,13 +69,19 @@ impl<W: Spec> ControlLoop for Readiness<W> {
         let Some(seen) = self.work.get(name) else {
             return Ok(Next::Done);
         };
-        let agent = seen.status.unheard_agent();
+        let agent = seen.status.awaited_agent();
         let Some(offer) = agent.and_then(|agent| self.hosts.get(agent)) else {
             return Ok(Next::Done);
         };
 
         let mut entry = seen.value().clone();
-        entry.apply(Event::Heard(offer.name()));
+        let mut must_store = entry.apply(Event::Heard(offer.name())).must_store;
+        if offer.availability != Availability::Draining {
+            must_store |= entry.apply(Event::Undrained(offer.name())).must_store;
+        }
+        if !must_store {
+            return Ok(Next::Done);
+        }
         // After a conflict, the other write causes another reconcile.
         let txn = Txn::new().when(seen.unchanged()).when(offer.unchanged());
         self.work

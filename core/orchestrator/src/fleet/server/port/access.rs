@@ -41,7 +41,9 @@ fn need(request: &Request) -> Need {
         },
         Request::Create { .. }
         | Request::CreateWithPolicy { .. }
+        | Request::CreateWithFixedSettings(_)
         | Request::CreateAll(_)
+        | Request::Relocate { .. }
         | Request::Update { .. }
         | Request::Delete { .. }
         | Request::DeleteUnchanged { .. } => Need::Scoped(Write),
@@ -79,6 +81,7 @@ fn need(request: &Request) -> Need {
         Request::JoinAgent { .. } => Need::Role(Role::Agent),
         Request::Renew { .. }
         | Request::Heartbeat { .. }
+        | Request::RenewLeases { .. }
         | Request::Answer { .. }
         | Request::Network { .. }
         | Request::Report { .. }
@@ -118,6 +121,7 @@ fn confine(scope: &Scope, request: &mut Request) -> Result<()> {
         | Request::Get { name }
         | Request::Wait { name, .. }
         | Request::Update { name, .. }
+        | Request::Relocate { name, .. }
         | Request::Delete { name, .. }
         | Request::DeleteUnchanged { name, .. } => qualify(scope, name),
         Request::Open { name, run_id } => {

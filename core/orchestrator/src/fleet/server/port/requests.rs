@@ -53,8 +53,12 @@ impl Gate {
         &self,
         session: &Session,
         seat: &Seat,
-        mut request: Request,
+        request: Request,
     ) -> Result<Json> {
+        let mut request = match request {
+            Request::CreateWithFixedSettings(creation) => creation.into(),
+            other => other,
+        };
         self.authorize(session, seat, &mut request)?;
         let result = match (seat, &mut request) {
             (Seat::Client(share, _), Request::CreateAll(all)) => {

@@ -1,7 +1,7 @@
 //! A driver that reports each call of another to the ledger, and fails on request.
 
 use super::ledger::{Defect, Ledger};
-use crate::fleet::{Driver, DriverError, Spec, State, Stream};
+use crate::fleet::{Driver, DriverError, Run, Spec, State, Stream};
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use luthier_env::lock;
@@ -15,11 +15,24 @@ use std::{
 pub(in crate::fleet) struct Checked<W> {
     pub(in crate::fleet) agent: String,
     pub(in crate::fleet) capacity: Resources,
-    pub(in crate::fleet) inner: Box<dyn Driver<W>>,
+    pub(in crate::fleet) inner: Arc<dyn Driver<W>>,
     pub(in crate::fleet) ledger: Arc<Mutex<Ledger<W>>>,
 }
 
-impl<W> Checked<W> {
+impl<W: Spec> Checked<W> {
+    /// Asks the drivers whether the earlier runs of the work of `id` have ended with their leases.
+    /// Their agents may be dead, and list nothing.
+    async fn look_at_lapsed_runs(&self, id: &str) {
+        let lapsed = lock(&self.ledger).lapsed_runs(id);
+        for (earlier, driver) in lapsed {
+            if let Ok(listed) = driver.list().await
+                && matches!(listed.get(&earlier), None | Some(State::Exited(_)))
+            {
+                lock(&self.ledger).end_with_lease(&earlier);
+            }
+        }
+    }
+
     fn defect(&self) -> Option<Defect> {
         lock(&self.ledger).defects.get(self.agent.as_str()).copied()
     }
@@ -30,18 +43,29 @@ impl<W> Checked<W> {
 #[deny(clippy::missing_trait_methods)]
 impl<W: Spec, V: Spec> Driver<V> for Checked<W> {
     async fn start(&self, id: &str, spec: &V) -> Result<(), DriverError> {
+        self.start_run(&Run::new(id), spec).await
+    }
+
+    async fn release(&self, place: &str) -> Result<(), DriverError> {
+        lock(&self.ledger).begin_release(&self.agent, place);
+        self.inner.release(place).await
+    }
+
+    async fn start_run(&self, run: &Run, spec: &V) -> Result<(), DriverError> {
+        let id = run.id();
         if self.defect() == Some(Defect::StartFails) {
             lock(&self.ledger).excuse(id);
             return Err("no space left, by a simulated fault".into());
         }
         let spec = convert(spec);
-        lock(&self.ledger).begin_start(&self.agent, &self.capacity, id, &spec);
+        self.look_at_lapsed_runs(id).await;
+        lock(&self.ledger).begin_start(&self.agent, &self.capacity, &self.inner, run, &spec);
         let mut call = StartCall {
             ledger: &self.ledger,
             id,
             has_succeeded: false,
         };
-        let result = self.inner.start(id, &spec).await;
+        let result = self.inner.start_run(run, &spec).await;
         call.has_succeeded = result.is_ok();
         result
     }
@@ -69,8 +93,8 @@ impl<W: Spec, V: Spec> Driver<V> for Checked<W> {
     async fn update(&self, id: &str, spec: &V) -> Result<bool, DriverError> {
         let spec: W = convert(spec);
         let is_applied = self.inner.update(id, &spec).await?;
-        if is_applied && let Some(run) = lock(&self.ledger).runs.get_mut(id) {
-            run.spec = spec;
+        if is_applied {
+            lock(&self.ledger).apply_update(&self.capacity, id, spec);
         }
         Ok(is_applied)
     }

@@ -164,6 +164,7 @@ impl<W: Spec> Deployment<W> {
             address: address(name),
             join: joins.then(|| (self.addresses_for(name), self.server_token.clone())),
             scheduler: self.settings.scheduler.clone(),
+            queues: lock(&self.ledger).queues.clone(),
         };
         let start = (self.draw_version().server)(args);
         let ledger = self.ledger.clone();
@@ -181,7 +182,7 @@ impl<W: Spec> Deployment<W> {
         let driver = Checked {
             agent: name.clone(),
             capacity: self.settings.capacity.clone(),
-            inner: Box::new(self.machines.boxed_driver(&name, open(&machine))),
+            inner: Arc::new(self.machines.boxed_driver(&name, open(&machine))),
             ledger: self.ledger.clone(),
         };
         let args = AgentArgs {

@@ -3,19 +3,26 @@
 //! The ledger learns what runs from the drivers' calls, and what was asked for from the store's
 //! history. That the servers have given up a run is by itself no cause to stop it.
 
+mod queues;
 mod records;
+mod terms;
 
+pub(super) use queues::DeclaredQueues;
 pub(in crate::fleet) use records::follow;
 pub(super) use records::{Invariant, Recorded};
 
 use crate::{
-    fleet::{Spec, State, names::RunId},
+    fleet::{self, Driver, Spec, State, names::RunId},
     panics::guarded,
 };
 use luthier_env::Env;
 use luthier_sched::{PodInfo, Resources};
 use luthier_store::Revision;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+use terms::Past;
 
 /// A fault of an agent's driver.
 #[derive(Copy, Clone, Debug, PartialEq)]
@@ -52,6 +59,8 @@ pub(in crate::fleet) struct Ledger<W> {
     updated: BTreeMap<String, u64>,
     /// The runs that must not start again.
     ended: BTreeSet<String>,
+    past: Past,
+    pub(super) queues: DeclaredQueues,
     invariants: Vec<Invariant<W>>,
 }
 
@@ -61,6 +70,10 @@ pub(in crate::fleet) struct Run<W> {
     requests: Resources,
     /// The last spec that its driver has applied.
     pub(in crate::fleet) spec: W,
+    terms: fleet::Run,
+    driver: Arc<dyn Driver<W>>,
+    /// Whether it was seen to have ended by itself, after its lease.
+    has_lapsed: bool,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq)]
@@ -91,6 +104,8 @@ impl<W: Spec> Ledger<W> {
             before_restore: BTreeSet::new(),
             updated: BTreeMap::new(),
             ended: BTreeSet::new(),
+            past: Past::default(),
+            queues: DeclaredQueues::default(),
             invariants,
         }
     }
@@ -99,7 +114,15 @@ impl<W: Spec> Ledger<W> {
         self.excused.insert(id.to_owned());
     }
 
-    pub(super) fn begin_start(&mut self, agent: &str, capacity: &Resources, id: &str, spec: &W) {
+    pub(super) fn begin_start(
+        &mut self,
+        agent: &str,
+        capacity: &Resources,
+        driver: &Arc<dyn Driver<W>>,
+        terms: &fleet::Run,
+        spec: &W,
+    ) {
+        let id = terms.id();
         assert!(
             self.recorded.contains(id),
             "the run {id} starts before it is recorded"
@@ -110,12 +133,16 @@ impl<W: Spec> Ledger<W> {
             "the run {id} starts twice"
         );
 
-        let pod = guarded("describe", || spec.describe(PodInfo::new(work_name(id))));
+        self.check_terms(agent, terms);
+
         let run = Run {
             agent: agent.to_owned(),
             phase: Phase::Starting,
-            requests: pod.map(|pod| pod.requests).unwrap_or_default(),
+            requests: requests_of(id, spec),
             spec: spec.clone(),
+            terms: terms.clone(),
+            driver: driver.clone(),
+            has_lapsed: false,
         };
         self.runs.insert(id.to_owned(), run);
         self.check_overlap(id);
@@ -142,13 +169,24 @@ impl<W: Spec> Ledger<W> {
         }
     }
 
+    pub(super) fn apply_update(&mut self, capacity: &Resources, id: &str, spec: W) {
+        let Some(run) = self.runs.get_mut(id) else {
+            return;
+        };
+        run.requests = requests_of(id, &spec);
+        run.spec = spec;
+        let agent = run.agent.clone();
+        self.check_capacity(&agent, capacity);
+    }
+
     pub(super) fn begin_stop(&self, agent: &str, id: &str) {
         let Some(run) = self.runs.get(id).filter(|run| run.agent == agent) else {
             return;
         };
         let work = self.work.get(work_name(id));
         let is_overdue = work.is_some_and(|it| it.entry.status.is_overdue(self.env.wall()));
-        if self.excused.contains(id) || is_overdue || self.removed.contains(agent) {
+        let has_cause = self.excused.contains(id) || is_overdue || run.is_past_its_lease();
+        if has_cause || self.removed.contains(agent) {
             return;
         }
         match run.phase {
@@ -209,11 +247,12 @@ impl<W: Spec> Ledger<W> {
     fn check_overlap(&self, id: &str) {
         let runs = self
             .unstopped()
-            .filter(|(other, _)| work_name(other) == work_name(id));
+            .filter(|(other, run)| work_name(other) == work_name(id) && !run.has_lapsed);
         let runs = Vec::from_iter(runs);
-        let is_exclusive = runs
-            .iter()
-            .any(|(id, run)| run.spec.is_exclusive() && !self.before_restore.contains(*id));
+        let is_exclusive = runs.iter().any(|(id, run)| {
+            (run.spec.is_exclusive() || run.terms.lease().is_some())
+                && !self.before_restore.contains(*id)
+        });
         let runs = Vec::from_iter(runs.into_iter().map(|(id, run)| (id, &run.agent)));
         assert!(
             !is_exclusive || runs.len() < 2,
@@ -237,6 +276,11 @@ impl<W: Spec> Ledger<W> {
             );
         }
     }
+}
+
+fn requests_of(id: &str, spec: &impl Spec) -> Resources {
+    let pod = guarded("describe", || spec.describe(PodInfo::new(work_name(id))));
+    pod.map(|pod| pod.requests).unwrap_or_default()
 }
 
 fn amounts(resources: &Resources, works: i64) -> impl Iterator<Item = (&str, i64)> {

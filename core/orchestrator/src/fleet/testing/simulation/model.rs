@@ -1,6 +1,6 @@
 //! A driver whose runs only take time.
 
-use crate::fleet::{Driver, DriverError, Spec, State};
+use crate::fleet::{Driver, DriverError, Run, Spec, State};
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use luthier_env::{Env, lock};
@@ -11,6 +11,8 @@ use std::{
     time::Duration,
 };
 use tokio::sync::Notify;
+
+const KILLED_EXIT_CODE: i32 = 137;
 
 /// The course of one run.
 pub(in crate::fleet) struct Behaviour {
@@ -54,6 +56,13 @@ impl<W> ModelDriver<W> {
             exited: Arc::default(),
         }
     }
+
+    fn exit(&self, id: &str, code: i32) {
+        if let Some((state @ State::Running(_), _)) = lock(&self.runs).get_mut(id) {
+            *state = State::Exited(code);
+            self.exited.notify_one();
+        }
+    }
 }
 
 #[async_trait]
@@ -70,14 +79,26 @@ impl<W: Spec> Driver<W> for ModelDriver<W> {
             let id = id.to_owned();
             let run = async move {
                 this.env.sleep(lifetime).await;
-                if let Some((state, _)) = lock(&this.runs).get_mut(&id) {
-                    *state = State::Exited(code);
-                    this.exited.notify_one();
-                }
+                this.exit(&id, code);
             };
             self.env.spawn("model run", run).detach();
         }
         lock(&self.runs).insert(id.to_owned(), (State::Running(vec![]), behaviour));
+        Ok(())
+    }
+
+    async fn start_run(&self, run: &Run, spec: &W) -> Result<(), DriverError> {
+        self.start(run.id(), spec).await?;
+        if let Some(lease) = run.lease().cloned() {
+            // The task belongs to the machine, so it outlives the agent.
+            let this = self.clone();
+            let id = run.id().to_owned();
+            let watch = async move {
+                lease.ended().await;
+                this.exit(&id, KILLED_EXIT_CODE);
+            };
+            self.env.spawn("model lease", watch).detach();
+        }
         Ok(())
     }
 

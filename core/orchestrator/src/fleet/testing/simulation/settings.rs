@@ -2,7 +2,7 @@
 
 use super::{
     checked::{Checked, convert},
-    ledger::Invariant,
+    ledger::{DeclaredQueues, Invariant},
     model::{Behaviour, ModelDriver},
 };
 use crate::fleet::{
@@ -61,6 +61,8 @@ pub(super) struct ServerArgs {
     /// The servers and the token.
     pub(super) join: Option<(String, String)>,
     pub(super) scheduler: NewScheduler,
+    /// It gets the queues that the server declares.
+    pub(super) queues: DeclaredQueues,
 }
 
 pub(in crate::fleet) struct AgentArgs<W> {
@@ -115,7 +117,9 @@ pub(super) fn server<V: Spec>(
         if let Some((servers, token)) = &args.join {
             builder = builder.with_join(servers, token);
         }
-        Box::pin(configure(builder).start())
+        let builder = configure(builder);
+        args.queues.add(builder.queue_rules());
+        Box::pin(builder.start())
     })
 }
 

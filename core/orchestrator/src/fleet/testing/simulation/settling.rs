@@ -5,9 +5,9 @@ use super::{
     ledger::{Ledger, Phase, Recorded, work_name},
 };
 use crate::{
-    Host,
+    Host, Workload,
     fleet::{
-        AgentStatus, Client, MachineReason, Result, Spec, State,
+        AgentStatus, Availability, Client, MachineReason, Result, Spec, State,
         protocol::Offer,
         spec::{self, Json},
     },
@@ -137,7 +137,8 @@ impl<W: Spec> Audit<'_, W> {
 
         // The delay before a restart may be of any length.
         let next_step = recorded.entry.due_in(self.ledger.env.wall());
-        if work.restarts > 0 && work.agent.is_none() && next_step > Some(Duration::ZERO) {
+        let is_idle = work.agent.is_none() || recorded.entry.status.is_in_restart_delay();
+        if work.restarts > 0 && is_idle && next_step > Some(Duration::ZERO) {
             return None;
         }
 
@@ -146,9 +147,10 @@ impl<W: Spec> Audit<'_, W> {
             .iter()
             .all(|version| (version.view)(&work.spec).is_some());
         let can_run = match (&recorded.pod, &work.agent) {
+            (Some(_), Some(agent)) if self.is_draining(agent) => false,
             (Some(_), Some(_)) => !self.ledger.unstartable.contains(&work.name),
             (Some(pod), None) if !pod.gates.is_empty() => return None,
-            (Some(pod), None) => self.fits(pod),
+            (Some(_), None) => self.may_be_placed(recorded),
             (None, _) => false,
         };
         if is_readable && can_run {
@@ -168,8 +170,57 @@ impl<W: Spec> Audit<'_, W> {
             .is_ok_and(|applied| views.any(|view| spec::is_same::<W>(&view, &applied)))
     }
 
+    fn is_draining(&self, agent: &str) -> bool {
+        let mut draining = self
+            .agents
+            .iter()
+            .filter(|it| it.availability == Availability::Draining);
+        draining.any(|it| it.name == agent)
+    }
+
+    /// Returns whether its gang is complete, its queue admits that, and it fits.
+    fn may_be_placed(&self, recorded: &Recorded<W>) -> bool {
+        let units = self.waiting_units();
+        let is_own = |it: &&Recorded<W>| it.work.name == recorded.work.name;
+        let Some(unit) = units.iter().find(|unit| unit.iter().any(is_own)) else {
+            return false;
+        };
+        let pods = Vec::from_iter(unit.iter().filter_map(|it| it.pod.as_deref()));
+        !self.ledger.may_wait_for_queue(recorded, &units) && self.fits(&pods)
+    }
+
+    /// Returns each waiting work that needs no other, and the oldest members of each complete gang.
+    fn waiting_units(&self) -> Vec<Vec<&Recorded<W>>> {
+        let mut waiting = Vec::from_iter(self.ledger.work.values());
+        waiting.retain(|it| it.entry.status.is_unbound());
+        waiting.sort_by_key(|it| it.work.uid);
+
+        let mut units = vec![];
+        let mut gangs = BTreeMap::new();
+        for work in waiting {
+            let Some(demand) = work.entry.demand(&work.work.name) else {
+                continue;
+            };
+            match demand.gang {
+                None => units.push(vec![work]),
+                Some(_) if !demand.pod.is_ok_and(|pod| pod.gates.is_empty()) => {}
+                Some(gang) => gangs
+                    .entry(gang.key)
+                    .or_insert((gang.size, vec![]))
+                    .1
+                    .push(work),
+            }
+        }
+        units.extend(
+            gangs
+                .into_values()
+                .filter_map(|(size, all)| Some(all.get(..size)?.to_vec())),
+        );
+        units
+    }
+
     /// Asks a new scheduler, which has missed no event.
-    fn fits(&self, pod: &PodInfo) -> bool {
+    fn fits(&self, pods: &[&PodInfo]) -> bool {
         let mut cluster = Snapshot::default();
         // The pause before a trial can outlast the patience.
         let is_open = |agent: &&AgentStatus| agent.is_live && !awaits_trial(agent);
@@ -181,9 +232,17 @@ impl<W: Spec> Audit<'_, W> {
         }
 
         let mut scheduler = (self.fleet.settings.scheduler)();
-        let runs = self.ledger.work.values();
-        let runs = runs.filter(|it| !matches!(it.work.state, State::Exited(_)));
-        let runs = runs.filter_map(|it| it.pod.as_deref().zip(it.work.agent.as_deref()));
-        audit::fits(&mut *scheduler, pod, cluster, runs)
+        let mut rooms = vec![];
+        for (name, it) in &self.ledger.work {
+            let home = it.entry.status.kept_place().map(|(agent, _)| agent);
+            let bound = it.work.agent.as_deref().filter(|_| !it.entry.is_finished());
+            let pod = it.entry.demand(name).and_then(|demand| demand.pod.ok());
+            rooms.extend(
+                pod.map(|pod| pod.with_uid(name.as_str()))
+                    .zip(home.or(bound)),
+            );
+        }
+        let rooms = rooms.iter().map(|(pod, agent)| (pod, *agent));
+        audit::fits(&mut *scheduler, pods, cluster, rooms)
     }
 }

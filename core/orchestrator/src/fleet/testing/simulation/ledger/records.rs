@@ -99,6 +99,7 @@ impl<W: Spec> Ledger<W> {
     fn load(&mut self, kvs: Vec<KeyValue>) {
         self.work.clear();
         self.draining.clear();
+        self.past.restore();
         for kv in kvs {
             self.apply(&Event::put(kv, None));
         }
@@ -128,6 +129,10 @@ impl<W: Spec> Ledger<W> {
         let changes_work = events
             .iter()
             .any(|it| it.kv.key.starts_with(WORK.as_bytes()));
+        if changes_work {
+            self.check_gangs();
+            self.check_limits();
+        }
         if changes_work && !self.invariants.is_empty() {
             let typed = |it: &Recorded<W>| serde_json::from_slice(&serde_json::to_vec(&it.work)?);
             let all: Vec<Work<W>> = self.work.values().flat_map(typed).collect();
@@ -143,10 +148,11 @@ impl<W: Spec> Ledger<W> {
             let Some(new) = Recorded::decode(name, kv) else {
                 return self.excused.extend(old.and_then(|old| old.work.run_id()));
             };
-            if let Some(old) = old {
-                self.check_change(&old, &new);
-                self.find_causes(&old, &new);
+            if let Some(old) = &old {
+                self.check_change(old, &new);
+                self.find_causes(old, &new);
             }
+            self.follow_terms(old.as_ref(), &new);
             self.recorded.extend(new.work.run_id());
             self.work.insert(name.to_owned(), new);
         } else if let Some(agent) = key.strip_prefix(AVAILABILITY) {
@@ -193,6 +199,9 @@ impl<W: Spec> Ledger<W> {
         };
         let mut has_cause = new.work.is_deleting || matches!(new.work.state, State::Exited(_));
         has_cause |= new.work.last_exit != old.work.last_exit;
+        let [before, after] = [old, new].map(|it| &it.entry.status);
+        has_cause |= before.kept_place().is_some() && after.kept_place().is_none();
+        has_cause |= before.binding().is_some() && after.binding().is_none();
         if new.is_update_of(old) {
             self.updated.insert(id.clone(), new.entry.status.version());
             // An agent goes by the last deadline that it has received, which may be either.
