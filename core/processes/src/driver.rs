@@ -2,13 +2,15 @@
 
 mod exec;
 mod logs;
+mod places;
 mod variables;
 mod writes;
 
 use crate::{
-    ProcessConfig, ProcessSpec,
-    run_dir::{Outcome, RunDir, create_private},
+    ProcessSpec,
+    run_dir::{Launch, Outcome, RunDir, create_private},
     supervisor,
+    terms::Terms,
 };
 use async_trait::async_trait;
 use futures::{
@@ -18,8 +20,9 @@ use futures::{
 use logs::Logs;
 use luthier_containers::logs::LogOptions;
 use luthier_env::{Cancel, Env, lock};
-use luthier_orchestrator::fleet::{Driver, DriverError, RunRequest, State, Stream};
+use luthier_orchestrator::fleet::{self, Driver, DriverError, RunRequest, State, Stream};
 use nix::{errno::Errno, sys::stat::Mode, unistd::mkfifo};
+use places::Places;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{
@@ -52,15 +55,22 @@ const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// - While a run lives, its detail is `{"ready": true}`. After its exit, the detail is the text
 ///   that it has written to the file `$JOB_RESULT`, or else null.
 /// - A result above 2 KiB, a missing program, a reboot or a killed supervisor gives the code 125.
-/// - An update keeps the run if its [`ProcessConfig`] is unchanged.
+/// - A run has its [fence](fleet::Run::fence) in `$LUTHIER_FENCE`. In a gang, it has its rank in
+///   `$LUTHIER_RANK`, and in `$LUTHIER_PEERS` each member's address, or else its agent's name.
+/// - With a kept place, `$LUTHIER_PLACE` is a directory that only [`Driver::release`] deletes.
+/// - No run starts after the end of its lease. At that end, the supervisor kills the run's process
+///   group with SIGKILL, also without an agent and during a grace period.
+/// - An update keeps the run if its [`ProcessConfig`](crate::ProcessConfig) is unchanged.
 /// - It serves [`RunRequest::Logs`] with `follow`, `tail` and `limit`, and refuses other options.
 ///
 /// # Assumptions
-/// The directory serves one agent. Put it in the agent's own, which a second agent cannot lock.
+/// - The directory serves one agent. Put it in the agent's own, which a second agent cannot lock.
+/// - A driver that wraps this one forwards [`Driver::start_run`] and [`Driver::release`].
+///   [`Driver::start`] knows of no fence, place, gang or lease.
 ///
 /// # Caveats
 /// Runs have the agent's user, no isolation and no limits, so they can read the agent's files. A
-/// process that leaves its run's process group is not stopped.
+/// process that leaves its run's process group is not stopped, not even by its lease.
 #[derive(Clone, Debug)]
 pub struct Processes<W> {
     env: Env,
@@ -72,6 +82,7 @@ pub struct Processes<W> {
     runs_dir: PathBuf,
     runs: Arc<Mutex<BTreeMap<String, Arc<Run>>>>,
     logs: Logs,
+    places: Places,
     changed: Arc<Notify>,
     spec: PhantomData<fn(&W)>,
 }
@@ -117,6 +128,7 @@ impl<W> Processes<W> {
             runs_dir: directory.join("runs"),
             runs: Arc::default(),
             logs: Logs::new(directory.join("logs"))?,
+            places: Places(directory.join("places")),
             changed: Arc::default(),
             spec: PhantomData,
         };
@@ -167,13 +179,32 @@ impl<W> Processes<W> {
         self.run_dir(id).work()
     }
 
+    /// Starts the run `id`, unless it exists.
+    // The agent may drop a start at any await. This has none, so it is never left half done.
+    fn launch(&self, id: &str, launch: &Launch) -> Result<(), DriverError> {
+        if self.run(id).is_some() {
+            return Ok(());
+        }
+        match self.spawn(id, launch) {
+            Ok(control) => {
+                self.track(id, control);
+                self.changed.notify_one();
+                Ok(())
+            }
+            Err(error) => {
+                luthier_fstree::remove(self.run_dir(id).0)?;
+                Err(format!("cannot start a supervisor: {error}").into())
+            }
+        }
+    }
+
     /// Starts a supervisor, and returns the writing end of its control FIFO.
-    fn spawn(&self, id: &str, config: &ProcessConfig) -> io::Result<Option<pipe::Sender>> {
+    fn spawn(&self, id: &str, launch: &Launch) -> io::Result<Option<pipe::Sender>> {
         let program = (self.supervisor.clone()).map_or_else(supervisor::this_program, Ok)?;
         let directory = self.run_dir(id);
         fs::create_dir_all(directory.work())?;
         mkfifo(&directory.control(), Mode::S_IRUSR | Mode::S_IWUSR)?;
-        directory.write_config(config)?;
+        directory.write_launch(launch)?;
 
         // The supervisor's end is a writer too, so that it reads no end of file when the agent
         // exits.
@@ -184,10 +215,13 @@ impl<W> Processes<W> {
         let control = connect(&directory)?;
         let log = self.logs.create(id)?;
 
+        // The run inherits these, so it gets them from a supervisor of any release.
+        let mut command = supervisor::command(&program, &directory);
+        command.env_clear().envs(&self.inherited.0);
+        launch.terms.apply(&mut command);
+
         // In a process group of its own, it does not get the Ctrl-C that ends the agent.
-        let mut supervisor = supervisor::command(&program, &directory)
-            .env_clear()
-            .envs(&self.inherited.0)
+        let mut supervisor = command
             .stdin(input)
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -233,10 +267,12 @@ impl<W> Processes<W> {
         let (program, arguments) = words.split_first().ok_or("the command is empty")?;
 
         let directory = self.run_dir(id);
-        let variables = directory.read_config()?.map(|config| config.env);
+        let launch = directory.read_launch()?;
+        let (variables, terms) = (launch.map(|it| (it.config.env, it.terms))).unwrap_or_default();
         let mut command = Command::new(program);
         command.args(arguments).env_clear().envs(&self.inherited.0);
-        directory.enter(&mut command, &variables.unwrap_or_default());
+        terms.apply(&mut command);
+        directory.enter(&mut command, &variables);
         exec::open(&self.env, id, &run, command)
     }
 
@@ -251,22 +287,26 @@ impl<W> Processes<W> {
 
 #[async_trait]
 impl<W: ProcessSpec> Driver<W> for Processes<W> {
-    // The agent may drop a start at any await. This one has none, so it is never left half done.
     async fn start(&self, id: &str, spec: &W) -> Result<(), DriverError> {
-        if self.run(id).is_some() {
-            return Ok(());
-        }
-        match self.spawn(id, &spec.process()) {
-            Ok(control) => {
-                self.track(id, control);
-                self.changed.notify_one();
-                Ok(())
-            }
-            Err(error) => {
-                luthier_fstree::remove(self.run_dir(id).0)?;
-                Err(format!("cannot start a supervisor: {error}").into())
-            }
-        }
+        let config = spec.process();
+        let terms = Terms::default();
+        self.launch(id, &Launch { config, terms })
+    }
+
+    async fn start_run(&self, run: &fleet::Run, spec: &W) -> Result<(), DriverError> {
+        let place = run.place().map(|id| self.places.open(id)).transpose();
+        let place = place.map_err(|error| format!("cannot create the place: {error}"))?;
+
+        let config = spec.process();
+        let terms = Terms::of(run, place.as_deref())?;
+        self.launch(run.id(), &Launch { config, terms })
+    }
+
+    async fn release(&self, place: &str) -> Result<(), DriverError> {
+        let places = self.places.clone();
+        let place = place.to_owned();
+        let removed = self.env.blocking(move || places.remove(&place)).await?;
+        Ok(removed.map_err(|error| format!("cannot delete the place: {error}"))?)
     }
 
     async fn stop(&self, id: &str) -> Result<(), DriverError> {
@@ -309,8 +349,8 @@ impl<W: ProcessSpec> Driver<W> for Processes<W> {
         if self.run(id).is_none() {
             return Ok(false);
         }
-        match self.run_dir(id).read_config() {
-            Ok(recorded) => Ok(recorded == Some(spec.process())),
+        match self.run_dir(id).read_launch() {
+            Ok(recorded) => Ok(recorded.is_some_and(|it| it.config == spec.process())),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(false),
             Err(error) => Err(error.into()),
         }

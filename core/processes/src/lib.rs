@@ -42,6 +42,7 @@ mod group;
 mod run_dir;
 mod spec;
 mod supervisor;
+mod terms;
 
 pub use driver::Processes;
 pub use spec::{ProcessConfig, ProcessSpec};

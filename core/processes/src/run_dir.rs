@@ -1,6 +1,9 @@
 //! The files through which the driver and a run's supervisor communicate.
 
-use crate::spec::{ProcessConfig, RESULT_VARIABLE};
+use crate::{
+    spec::{ProcessConfig, RESULT_VARIABLE},
+    terms::Terms,
+};
 use luthier_env::{refuse_newer_format, replace_file, replace_file_unsynced};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -12,9 +15,21 @@ use std::{
 use tokio::process::Command;
 
 const CONFIG_HEADER: &str = "luthier-process 1\n";
+/// Only a run with a lease has this version. So a supervisor that would ignore the lease refuses
+/// the run, and still takes all others.
+const LEASED_CONFIG_HEADER: &str = "luthier-process 2\n";
 
 #[derive(Clone, Debug)]
 pub(crate) struct RunDir(pub(crate) PathBuf);
+
+/// The content of a run's file `config`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Launch {
+    #[serde(flatten)]
+    pub(crate) config: ProcessConfig,
+    #[serde(default)]
+    pub(crate) terms: Terms,
+}
 
 /// The end of a run.
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,13 +82,17 @@ impl RunDir {
     }
 
     /// It is not synced, because only a live run needs it.
-    pub(crate) fn write_config(&self, config: &ProcessConfig) -> io::Result<()> {
-        let text = CONFIG_HEADER.to_owned() + &serde_json::to_string(config)?;
+    pub(crate) fn write_launch(&self, launch: &Launch) -> io::Result<()> {
+        let header = match launch.terms.lease {
+            Some(_) => LEASED_CONFIG_HEADER,
+            None => CONFIG_HEADER,
+        };
+        let text = header.to_owned() + &serde_json::to_string(launch)?;
         replace_file_unsynced(&self.config(), text.as_bytes())
     }
 
     /// Returns `None` for a run that the job pool of 0.1 has started, and `InvalidData` for damage.
-    pub(crate) fn read_config(&self) -> io::Result<Option<ProcessConfig>> {
+    pub(crate) fn read_launch(&self) -> io::Result<Option<Launch>> {
         self.refuse_newer_format()?;
         let path = self.config();
         let text = match fs::read_to_string(&path) {
@@ -81,7 +100,9 @@ impl RunDir {
             text => text?,
         };
 
-        let json = text.strip_prefix(CONFIG_HEADER).unwrap_or_default();
+        let json = (text.strip_prefix(CONFIG_HEADER))
+            .or_else(|| text.strip_prefix(LEASED_CONFIG_HEADER))
+            .unwrap_or_default();
         serde_json::from_str(json).map(Some).map_err(|cause| {
             let why = format!("{} is damaged: {cause}", path.display());
             io::Error::new(io::ErrorKind::InvalidData, why)
@@ -90,7 +111,7 @@ impl RunDir {
 
     /// The version of the configuration stands for the whole directory.
     pub(crate) fn refuse_newer_format(&self) -> io::Result<()> {
-        refuse_newer_format(&self.config(), CONFIG_HEADER)
+        refuse_newer_format(&self.config(), LEASED_CONFIG_HEADER)
     }
 
     pub(crate) fn write_outcome(&self, outcome: &Outcome) -> io::Result<()> {

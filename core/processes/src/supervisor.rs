@@ -5,9 +5,11 @@
 use crate::{
     ProcessConfig,
     group::{Group, exit_code},
-    run_dir::{Outcome, RunDir},
+    run_dir::{Launch, Outcome, RunDir},
+    terms::Terms,
 };
 use luthier_env::Env;
+use luthier_orchestrator::fleet::RunLease;
 use nix::{
     sys::{signal::Signal, stat},
     unistd::{self, Pid},
@@ -32,6 +34,7 @@ const MAX_LOG_BYTES: u64 = 16 << 20;
 /// A result of this size fits into a work's detail, however many characters JSON must escape.
 const MAX_RESULT_BYTES: u64 = 2 << 10;
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const LEASE_HAS_ENDED: &str = "the lease has ended";
 
 /// Whether the main thread has called [`run_if_asked`], so that this program can be a supervisor.
 static HAS_ENTRY_POINT: AtomicBool = AtomicBool::new(false);
@@ -114,9 +117,10 @@ fn asked_directory() -> Option<RunDir> {
 
 /// Runs the process of `directory`, and records its outcome there.
 async fn supervise(directory: &RunDir) -> io::Result<()> {
-    let outcome = match config_of(directory) {
-        Ok(config) => match run(&Env::real(), directory, &config).await {
-            Ok(status) => outcome_of(status, directory),
+    let env = Env::real();
+    let outcome = match prepare(&env, directory) {
+        Ok((config, lease)) => match run(&env, directory, &config, lease.as_ref()).await {
+            Ok(outcome) => outcome,
             Err(error) => Outcome {
                 blames_machine: true,
                 ..Outcome::failure(format!("cannot run {:?}: {error}", config.command))
@@ -127,16 +131,33 @@ async fn supervise(directory: &RunDir) -> io::Result<()> {
     directory.write_outcome(&outcome)
 }
 
-fn config_of(directory: &RunDir) -> io::Result<ProcessConfig> {
+/// Returns the run's configuration and its lease, unless the run must not start.
+fn prepare(env: &Env, directory: &RunDir) -> io::Result<(ProcessConfig, Option<RunLease>)> {
     // An agent of the job pool of 0.1 stores none, and runs `supervise DIRECTORY -- COMMAND`.
     // Without /proc, it starts the new program once an upgrade has replaced the file.
-    let of_arguments = || ProcessConfig::new(std::env::args().skip(4));
-    let config = directory.read_config()?.unwrap_or_else(of_arguments);
+    let of_arguments = || Launch {
+        config: ProcessConfig::new(std::env::args().skip(4)),
+        terms: Terms::default(),
+    };
+    let Launch { config, terms } = directory.read_launch()?.unwrap_or_else(of_arguments);
     config.validate()?;
-    Ok(config)
+
+    let Some(path) = terms.lease else {
+        return Ok((config, None));
+    };
+    let lease = RunLease::open(env, &path)?;
+    if lease.time_left().is_zero() {
+        return Err(io::Error::other(LEASE_HAS_ENDED));
+    }
+    Ok((config, Some(lease)))
 }
 
-async fn run(env: &Env, directory: &RunDir, config: &ProcessConfig) -> io::Result<ExitStatus> {
+async fn run(
+    env: &Env,
+    directory: &RunDir,
+    config: &ProcessConfig,
+    lease: Option<&RunLease>,
+) -> io::Result<Outcome> {
     let mut control = Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
     let (reader, writer) = io::pipe()?;
     let output = Receiver::from_owned_fd(reader.into())?;
@@ -155,18 +176,35 @@ async fn run(env: &Env, directory: &RunDir, config: &ProcessConfig) -> io::Resul
     let mut group = Group::spawn(command, io::stdin().as_fd().try_clone_to_owned()?.into())?;
 
     let logging = env.spawn("log", copy_log(output));
-    luthier_env::select! {
-        _ = group.leader.wait() => {}
-        _ = control.read_u8() => {
-            group.signal(Signal::SIGTERM);
-            let _ = env.timeout(config.stop_grace, group.leader.wait()).await;
+    let exit_or_stop = async {
+        luthier_env::select! {
+            _ = group.leader.wait() => {}
+            _ = control.read_u8() => {
+                group.signal(Signal::SIGTERM);
+                let _ = env.timeout(config.stop_grace, group.leader.wait()).await;
+            }
         }
-    }
+    };
+    // The lease cuts a grace period short too, because a successor may start after its end.
+    let has_lapsed = luthier_env::select! {
+        () = exit_or_stop => false,
+        () = end_of(lease) => true,
+    };
     let status = group.kill().await;
 
     // A process that has left the group can keep the pipe open for ever.
     let _ = env.timeout(LOG_DRAIN_TIMEOUT, logging).await;
-    status
+    if has_lapsed {
+        return Ok(Outcome::failure(LEASE_HAS_ENDED.to_owned()));
+    }
+    Ok(outcome_of(status?, directory))
+}
+
+async fn end_of(lease: Option<&RunLease>) {
+    match lease {
+        Some(lease) => lease.ended().await,
+        None => std::future::pending().await,
+    }
 }
 
 async fn copy_log(mut output: Receiver) -> io::Result<()> {

@@ -4,6 +4,7 @@
 mod exec;
 mod logs;
 mod runs;
+mod terms;
 mod upgrade;
 
 use futures::StreamExt;
@@ -59,9 +60,13 @@ fn shell(script: &str) -> ProcessConfig {
 }
 
 async fn exit_code(driver: &Processes<ProcessConfig>) -> i32 {
+    exit_code_of(driver, RUN).await
+}
+
+async fn exit_code_of(driver: &Processes<ProcessConfig>, id: &str) -> i32 {
     let mut changes = driver.changes();
     loop {
-        if let State::Exited(code) = driver.list().await.unwrap()[RUN] {
+        if let State::Exited(code) = driver.list().await.unwrap()[id] {
             return code;
         }
         changes.next().await;

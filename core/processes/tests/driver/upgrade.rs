@@ -97,7 +97,7 @@ async fn run_of_a_newer_release_is_refused_and_kept() {
     let host = Host::new();
     released_run(&host, "");
     let config = host.run_dir().join("config");
-    fs::write(&config, "luthier-process 2\n{}").unwrap();
+    fs::write(&config, "luthier-process 3\n{}").unwrap();
 
     let error = Processes::<ProcessConfig>::new(&host.env, host.directory.path()).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::Unsupported);
