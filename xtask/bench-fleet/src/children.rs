@@ -1,14 +1,22 @@
 //! The processes that the benchmark starts: one with the server, and others with many agents each.
 
-use crate::job::{Job, NullDriver};
+use crate::{
+    job::{Job, NullDriver},
+    queue_load::{queue_name, weight},
+    timed_scheduler::Timer,
+};
 use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
 use luthier_lab::Outcome;
-use luthier_orchestrator::fleet::{Agent, Machine, Role, Server};
+use luthier_orchestrator::fleet::{Agent, Machine, Role, Server, WorkQueue};
 use luthier_program::Program;
-use luthier_sched::{Framework, TieBreak, plugins::NodeResourcesFit};
+use luthier_sched::{
+    Framework, TieBreak,
+    plugins::{self, NodeResourcesFit},
+};
 use nix::sys::{prctl::set_pdeathsig, signal::Signal};
-use std::{ops::Range, path::Path, process::ExitCode};
+use serde::{Deserialize, Serialize};
+use std::{ops::Range, path::Path, process::ExitCode, time::Duration};
 
 /// The start of the line that a child prints once it runs. The server adds its tokens.
 pub(crate) const READY: &str = "ready";
@@ -17,12 +25,34 @@ pub(crate) const TOKEN_VARIABLE: &str = "FLEET_TOKEN";
 /// The environment variable that replaces the default scheduler, which spreads, with [`packing`].
 const PACKING_VARIABLE: &str = "FLEET_PACKING";
 
-pub(crate) async fn server(env: &Env, directory: &str, address: &str) -> Outcome {
+/// The settings of a server for `bench fleet queues`.
+#[derive(Copy, Clone, Serialize, Deserialize)]
+pub(crate) struct Queues {
+    pub(crate) count: usize,
+    pub(crate) overtaking_limit: Duration,
+}
+
+/// Runs a server. With `queues`, even none, it also times its scheduler.
+pub(crate) async fn server(
+    env: &Env,
+    directory: &str,
+    address: &str,
+    queues: Option<Queues>,
+) -> Outcome {
     set_pdeathsig(Signal::SIGKILL)?;
     let machine = Machine::real(env, directory);
     let mut builder = Server::builder::<Job>(&machine, address);
     if std::env::var_os(PACKING_VARIABLE).is_some() {
         builder = builder.with_scheduler(packing);
+    }
+    if let Some(queues) = queues {
+        for queue in 0..queues.count {
+            let settings = WorkQueue::new().with_weight(weight(queue));
+            builder = builder.with_queue(&queue_name(queue), settings);
+        }
+        builder = builder.with_overtaking_limit(queues.overtaking_limit);
+        let timer = Timer::start(env);
+        builder = builder.with_scheduler(move || timer.wrap(plugins::kubernetes()));
     }
     let server = builder.start().await?;
 

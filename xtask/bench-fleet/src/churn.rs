@@ -12,7 +12,7 @@ use luthier_lab::Outcome;
 
 /// A subscription may skip deletions once more than 1,024 are unread.
 const MAX_JOBS_IN_FLIGHT: usize = 1_000;
-const SHORT_JOB: Job = Job { millis: Some(0) };
+const SHORT_JOB: Job = Job::new(Some(0));
 /// The most by which the second half may exceed the first.
 const MAX_RISE: f64 = 1.2;
 const JOBS_PER_SAMPLE: usize = 500;

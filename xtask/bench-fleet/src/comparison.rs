@@ -52,7 +52,7 @@ async fn measure_fleet(env: &Env) -> Outcome<Figures> {
 
 impl Orchestrator for Fleet {
     async fn submit(&self, number: usize, millis: Option<u64>) -> Outcome {
-        self.create(number..number + 1, &Job { millis }).await
+        self.create(number..number + 1, &Job::new(millis)).await
     }
 
     async fn until_running(&self, number: usize) -> Outcome {

@@ -1,7 +1,7 @@
 //! A fleet of child processes, and the client's side of the load.
 
 use crate::{
-    children::{READY, TOKEN_VARIABLE},
+    children::{Queues, READY, TOKEN_VARIABLE},
     job::Job,
     usage::Usage,
 };
@@ -20,6 +20,8 @@ use tempfile::TempDir;
 const AGENTS_PER_PROCESS: usize = 2_500;
 const CLIENTS: usize = 16;
 const CREATES_IN_FLIGHT: usize = 64;
+const BATCH_WORKS: usize = 128;
+const BATCHES_IN_FLIGHT: usize = 4;
 /// The time without any change after which a benchmark fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -30,6 +32,7 @@ const PORTS: Range<u16> = 20_000..32_000;
 pub(crate) struct Fleet {
     env: Env,
     address: String,
+    queues: Option<Queues>,
     clients: Vec<Client<Job>>,
     agents: Vec<Daemon>,
     server: Daemon,
@@ -41,9 +44,19 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Returns once `agents` agents are live, each with room for `slots` jobs.
     pub(crate) async fn start(env: &Env, agents: usize, slots: usize) -> Outcome<Self> {
+        Self::start_with(env, agents, slots, None).await
+    }
+
+    /// Passes `queues` to the [server](crate::children::server).
+    pub(crate) async fn start_with(
+        env: &Env,
+        agents: usize,
+        slots: usize,
+        queues: Option<Queues>,
+    ) -> Outcome<Self> {
         let directory = tempfile::tempdir_in("/var/tmp")?;
         let address = free_address()?;
-        let server = start_server(directory.path(), &address)?;
+        let server = start_server(directory.path(), &address, queues)?;
 
         let log = server.log();
         let tokens = log
@@ -57,6 +70,7 @@ impl Fleet {
             env: env.clone(),
             clients: clients.collect::<Result<_, _>>()?,
             address,
+            queues,
             agents: vec![],
             server,
             directory,
@@ -87,6 +101,17 @@ impl Fleet {
         Usage::of(self.server.id())
     }
 
+    /// Measures the share of a core that the server takes over `time`.
+    pub(crate) async fn load(&self, time: Duration) -> Outcome<f64> {
+        let before = self.usage()?.cpu;
+        self.env.sleep(time).await;
+        Ok((self.usage()?.cpu - before).div_duration_f64(time))
+    }
+
+    pub(crate) fn server_output(&self) -> String {
+        self.server.log()
+    }
+
     /// Returns the CPU time of all agents.
     pub(crate) fn agents_cpu(&self) -> Outcome<Duration> {
         let each = self.agents.iter().map(|agents| Usage::of(agents.id()));
@@ -103,18 +128,35 @@ impl Fleet {
 
     /// Creates a work for each of `numbers`, as fast as the server accepts them.
     pub(crate) async fn create(&self, numbers: Range<usize>, job: &Job) -> Outcome {
-        let creates = stream::iter(numbers).map(|number| self.create_one(number, job));
+        let creates = stream::iter(numbers).map(|number| async move {
+            self.create_one(self.client_for(number), &work_name(number), job)
+                .await
+        });
         creates
             .buffer_unordered(CREATES_IN_FLIGHT)
             .try_collect()
             .await
     }
 
+    /// Creates `works` in batches, and roughly in their order.
+    pub(crate) async fn create_all(&self, works: &[(String, Job)]) -> Outcome {
+        let batches = stream::iter(works.chunks(BATCH_WORKS).enumerate());
+        let creates = batches.map(|(number, batch)| async move {
+            let client = self.client_for(number);
+            for ((name, job), result) in batch.iter().zip(client.create_all(batch).await) {
+                if result.is_err() {
+                    self.create_one(client, name, job).await?;
+                }
+            }
+            Ok(())
+        });
+        creates.buffered(BATCHES_IN_FLIGHT).try_collect().await
+    }
+
     /// Repeats the call as a real client would, since a busy server may miss one's timeout.
-    async fn create_one(&self, number: usize, job: &Job) -> Outcome {
-        let client = self.client_for(number);
+    async fn create_one(&self, client: &Client<Job>, name: &str, job: &Job) -> Outcome {
         let deadline = self.env.now() + STALL_TIMEOUT;
-        while let Err(error) = client.create(&work_name(number), job).await {
+        while let Err(error) = client.create(name, job).await {
             if *error.kind() != ErrorKind::Unavailable || self.env.now() > deadline {
                 return Err(error.into());
             }
@@ -127,7 +169,7 @@ impl Fleet {
     pub(crate) fn restart_server(&mut self) -> Outcome {
         self.server.signal("KILL");
         self.server.wait();
-        self.server = start_server(self.directory.path(), &self.address)?;
+        self.server = start_server(self.directory.path(), &self.address, self.queues)?;
         Ok(())
     }
 
@@ -199,8 +241,9 @@ pub(crate) fn work_name(number: usize) -> String {
     format!("work-{number}")
 }
 
-fn start_server(directory: &Path, address: &str) -> Outcome<Daemon> {
-    let command = child("child-server", directory, address)?;
+fn start_server(directory: &Path, address: &str, queues: Option<Queues>) -> Outcome<Daemon> {
+    let mut command = child("child-server", directory, address)?;
+    command.args(queues.map(|it| serde_json::json!(it).to_string()));
     Daemon::start(command, &directory.join("log"), READY)
 }
 

@@ -23,7 +23,7 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 const SETTLE_TIME: Duration = Duration::from_secs(25);
 /// The number of works between two lines of progress within a step.
 const PROGRESS_WORKS: usize = 100_000;
-const SERVICE: Job = Job { millis: None };
+const SERVICE: Job = Job::new(None);
 
 /// The cost of one work.
 struct Cost {
@@ -36,7 +36,7 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
         return Err("expected numbers of works in rising order".into());
     };
     let mut fleet = Fleet::start(env, agents, total / agents + 1).await?;
-    let idle_load = load(env, &fleet).await?;
+    let idle_load = fleet.load(IDLE_TIME).await?;
     let idle_bytes = fleet.usage()?.resident;
     println!(
         "{agents} idle agents: {:.1}% of a core, {:.0} MB",
@@ -85,7 +85,7 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
     }
     println!(
         "at rest: {:.1}% of a core",
-        100.0 * load(env, &fleet).await?
+        100.0 * fleet.load(IDLE_TIME).await?
     );
     let peak = fleet.usage()?.peak;
     let growth = print_growth(&costs);
@@ -169,13 +169,6 @@ async fn print_state(fleet: &Fleet, newest: usize) {
         Ok(metrics) => eprintln!("{metrics}"),
         Err(error) => eprintln!("{error}"),
     }
-}
-
-/// Measures the share of a core that the server takes while nothing changes.
-async fn load(env: &Env, fleet: &Fleet) -> Outcome<f64> {
-    let before = fleet.usage()?.cpu;
-    env.sleep(IDLE_TIME).await;
-    Ok((fleet.usage()?.cpu - before).div_duration_f64(IDLE_TIME))
 }
 
 /// Prints the factors from each step to the next, and returns the largest.

@@ -23,7 +23,7 @@ const CALLERS: usize = 16;
 const BATCH_WORKS: usize = 1_000;
 const ROUNDS: usize = 3;
 const MAX_RATIO: f64 = 1.5;
-const JOB: Job = Job { millis: None };
+const JOB: Job = Job::new(None);
 
 #[derive(Copy, Clone)]
 enum Protocol {

@@ -13,14 +13,29 @@ use std::{
 };
 use tokio::sync::Notify;
 
+pub(crate) const GANG_SIZE: usize = 4;
+
 #[derive(Clone, Serialize, Deserialize, schemars::JsonSchema)]
 pub(crate) struct Job {
     /// The time after which it exits with 0. Without one it runs until it is stopped. A job
     /// that takes no time also expires at once.
     pub(crate) millis: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) queue: Option<String>,
+    /// The name of its gang of [`GANG_SIZE`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) gang: Option<String>,
 }
 
 impl Job {
+    pub(crate) const fn new(millis: Option<u64>) -> Self {
+        Self {
+            millis,
+            queue: None,
+            gang: None,
+        }
+    }
+
     /// Returns the CPU and memory of `jobs` jobs.
     pub(crate) fn resources(jobs: i64) -> Resources {
         Resources::new(10 * jobs, (16 << 20) * jobs)
@@ -33,10 +48,17 @@ impl Spec for Job {
     }
 
     fn policy(&self) -> Policy {
-        match self.millis {
-            Some(0) => Policy::new().with_expiry(Duration::ZERO),
-            _ => Policy::new(),
+        let mut policy = Policy::new();
+        if self.millis == Some(0) {
+            policy = policy.with_expiry(Duration::ZERO);
         }
+        if let Some(queue) = &self.queue {
+            policy = policy.with_queue(queue);
+        }
+        if let Some(gang) = &self.gang {
+            policy = policy.with_gang(gang, GANG_SIZE as u32);
+        }
+        policy
     }
 }
 
