@@ -78,7 +78,7 @@ struct Waiting {
     queue: QueueId,
     /// All members of its gang, of which it is the first. It is empty without one.
     gang: Box<[Arc<PodInfo>]>,
-    /// The hash of the hosts that it avoids, and of its gang's requests.
+    /// The hash of its traits, or of its gang's requests.
     extras: u64,
     /// The hash of its constraints, from its first refusal.
     shape: Option<u64>,
@@ -165,9 +165,10 @@ impl Waiting {
 }
 
 impl Backlog {
-    /// Adds or replaces a workload, which is then ready.
-    pub(super) fn put(&mut self, pod: Arc<PodInfo>, created: Revision, avoided: &[String]) {
-        self.insert(pod, created, Box::default(), hash(avoided));
+    /// Adds or replaces a workload, which is then ready. It shares a line only with those that have
+    /// the same `traits`, such as the hosts that they avoid.
+    pub(super) fn put(&mut self, pod: Arc<PodInfo>, created: Revision, traits: &[String]) {
+        self.insert(pod, created, Box::default(), hash(traits));
     }
 
     /// Adds or replaces the first of `members`, which then stands for all.

@@ -54,14 +54,16 @@ pub(super) struct Queues {
     ids: BTreeMap<String, QueueId>,
     members: HashMap<PodUid, Member>,
     capacity: Resources,
-    /// The queues in which a limit may hold back less than before.
-    loosened: BTreeSet<QueueId>,
+    /// The queues with limits that have changed since they were last checked.
+    changed: BTreeSet<QueueId>,
 }
 
 struct Queue {
     name: String,
     rule: QueueRule,
     used: Resources,
+    /// The amounts that were used, and that were kept, when it was last checked.
+    checked: [Resources; 2],
     /// The bits of a float that is not negative, which have its order.
     share: u64,
     /// The first workload that waits for a limit, and the amounts that are kept for it.
@@ -121,6 +123,7 @@ impl Queues {
                 name: name.to_owned(),
                 rule: rules.0.get(name).cloned().unwrap_or_default(),
                 used: Resources::default(),
+                checked: Default::default(),
                 share: 0,
                 blocked: None,
             });
@@ -261,6 +264,7 @@ impl Queues {
         let blocked = &mut self.all[queue.0].blocked;
         if blocked.as_ref().is_none_or(|(first, _)| rank <= *first) {
             *blocked = Some((rank, growth));
+            self.changed.insert(queue);
         }
     }
 
@@ -268,14 +272,27 @@ impl Queues {
     pub(super) fn unblock(&mut self, id: QueueId, uid: &PodUid) {
         let queue = self.all.get_mut(id.0);
         let ended = queue.and_then(|it| it.blocked.take_if(|((_, _, first), _)| first == uid));
-        self.loosened.extend(ended.map(|_| id));
+        self.changed.extend(ended.map(|_| id));
     }
 
     /// Returns a queue whose limits hold back less than before, and the first that waits for them.
+    /// Only the net change counts, because each attempt of a preemptor frees its claim and takes it.
     pub(super) fn pop_loosened(&mut self) -> Option<(QueueId, Option<PodUid>)> {
-        let id = self.loosened.pop_first()?;
-        let blocked = self.all[id.0].blocked.as_ref();
-        Some((id, blocked.map(|((_, _, uid), _)| uid.clone())))
+        loop {
+            let id = self.changed.pop_first()?;
+            let queue = &mut self.all[id.0];
+            let kept = queue.blocked.as_ref().map(|(_, kept)| kept.clone());
+            let taken = [queue.used.clone(), kept.unwrap_or_default()];
+            let before = std::mem::replace(&mut queue.checked, taken);
+            let has_dropped = |resource: &String| {
+                let mut pairs = queue.checked.iter().zip(&before);
+                pairs.any(|(now, before)| amount(now, resource) < amount(before, resource))
+            };
+            if queue.rule.limits.keys().any(has_dropped) {
+                let blocked = queue.blocked.as_ref();
+                return Some((id, blocked.map(|((_, _, uid), _)| uid.clone())));
+            }
+        }
     }
 
     fn count(&mut self, id: QueueId, old: &Resources, new: &Resources) {
@@ -283,10 +300,8 @@ impl Queues {
         add_with_count(&mut queue.used, old, -1);
         add_with_count(&mut queue.used, new, 1);
         queue.update_share(&self.capacity);
-
-        let mut limited = queue.rule.limits.keys();
-        if limited.any(|resource| amount(new, resource) < amount(old, resource)) {
-            self.loosened.insert(id);
+        if !queue.rule.limits.is_empty() {
+            self.changed.insert(id);
         }
     }
 }

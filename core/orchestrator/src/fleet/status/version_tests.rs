@@ -184,7 +184,7 @@ fn entry_of_the_second_format_is_written_back_and_one_of_a_later_is_refused() {
     let entry: Entry<Job> = serde_json::from_str(stored).unwrap();
     assert_eq!(json!(entry), serde_json::from_str::<Value>(stored).unwrap());
 
-    let later = stored.replace(r#""v2""#, r#""v3""#);
+    let later = stored.replace(r#""v2""#, r#""v4""#);
     assert!(serde_json::from_str::<Entry<Job>>(&later).is_err());
 }
 

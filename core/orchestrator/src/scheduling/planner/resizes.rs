@@ -37,7 +37,6 @@ impl<W: Workload> Planner<W> {
         why.refuse_pod(PLUGIN, reason.as_str());
         self.backlog
             .refused(now, &pod.uid, &why, false, &self.rooms.cluster);
-        self.backlog.wake_next(&pod.uid);
         plan.refused.push(pod.uid.0.to_string());
         plan.writes.extend(self.explain(&pod.uid, &[reason]));
         Ok(())

@@ -134,10 +134,10 @@ impl<W: Workload> Planner<W> {
             gang = Some(self.gangs.join(demand, created, pod));
         } else if !is_unchanged {
             self.end_reservation_of(&uid);
-            // The refusal of a resize says nothing about one on another host.
-            let own = Vec::from_iter(host.filter(|_| is_resizing).map(str::to_owned));
-            let hosts = if is_resizing { &own } else { &demand.avoided };
-            self.backlog.put(pod, created, hosts);
+            // The refusal of a resize says nothing about other workloads, so it gets its own line.
+            let own = Vec::from_iter(is_resizing.then(|| uid.0.to_string()));
+            let traits = if is_resizing { &own } else { &demand.avoided };
+            self.backlog.put(pod, created, traits);
         }
 
         let known = Known {
