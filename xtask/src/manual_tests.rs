@@ -28,6 +28,7 @@ fn every_code_block_is_claimed_by_a_test() {
     let other_tests = [
         "core/cluster/tests/in_process/test_cluster/tutorial.rs",
         "core/program/tests/commands/dev.rs",
+        "core/program/tests/commands/queues.rs",
         "core/program/tests/system/curl.rs",
         "examples/job-pool/tests/pool/demo.rs",
         "xtask/src/dist/check.rs",

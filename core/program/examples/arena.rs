@@ -7,7 +7,7 @@
 //! cargo run -p luthier-program --example arena -- dev
 //! ```
 
-use luthier_orchestrator::fleet::{Client, ErrorKind, Spec, State};
+use luthier_orchestrator::fleet::{Client, ErrorKind, Policy, Spec, State};
 use luthier_processes::{ProcessConfig, ProcessSpec, Processes};
 use luthier_program::{ApiError, Call, CommandError, Program, Table};
 use luthier_sched::{PodInfo, Resources};
@@ -28,6 +28,12 @@ struct Game {
     player: Option<String>,
     #[serde(default)]
     priority: i32,
+    /// Whether it stays on one agent, and keeps its world in the directory $LUTHIER_PLACE.
+    #[serde(default)]
+    persistent: bool,
+    /// The queue in which it waits, if the servers declare any.
+    #[serde(default)]
+    queue: Option<String>,
 }
 
 /// A group of players.
@@ -52,6 +58,17 @@ impl Spec for Game {
     fn describe(&self, pod: PodInfo) -> PodInfo {
         pod.with_requests(Resources::new(100, 64 << 20))
             .with_priority(self.priority)
+    }
+
+    fn policy(&self) -> Policy {
+        let mut policy = Policy::new();
+        if self.persistent {
+            policy = policy.with_kept_place();
+        }
+        if let Some(queue) = &self.queue {
+            policy = policy.with_queue(queue);
+        }
+        policy
     }
 }
 

@@ -38,7 +38,7 @@ use luthier_orchestrator::fleet::{
     Spec,
     kit::{Guests, check_name},
 };
-use router::{BadRoute, Router};
+use router::{BadRoute, Router, overlap};
 use schemars::JsonSchema;
 use std::sync::Arc;
 
@@ -79,6 +79,11 @@ pub(crate) fn guests<W: Spec + JsonSchema>(
 
 fn routes<W: Spec + JsonSchema>(site: &Arc<Site<W>>) -> Vec<Route<W>> {
     let mut routes = works::routes();
+    // A program may have had a route at this path before the built-in one existed.
+    let relocation = works::relocation();
+    if !site.routes.iter().any(|own| overlap(own, &relocation)) {
+        routes.push(relocation);
+    }
     routes.extend(machines::routes());
     routes.extend(site.kinds.iter().copied().flat_map(user_objects::routes));
     routes.extend(site.routes.iter().cloned());

@@ -4,8 +4,9 @@
 //! |---|---|
 //! | `program` | has the settings of a [`Program`] |
 //! | `server`, `agent`, `dev` | run machines |
+//! | `queues` | reads the queues of a server from its flags |
 //! | `apply`, `manifest` | write what a file describes |
-//! | `items`, `wait`, `streams` | show, delete, await and enter work |
+//! | `items`, `wait`, `streams` | show, delete, relocate, await and enter work |
 //! | `machines`, `tokens`, `backups` | operate the fleet |
 //! | `command` | joins a command's arguments to its action |
 //! | `output`, `failure` | print |
@@ -22,6 +23,7 @@ mod machines;
 mod manifest;
 mod output;
 mod program;
+mod queues;
 mod server;
 mod signals;
 mod streams;

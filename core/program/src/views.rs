@@ -42,11 +42,13 @@ pub(crate) struct WorkView<W> {
     detail: Value,
     /// The number of runs that agents were allowed to start.
     runs: u64,
+    /// The fence of its latest run, which is above that of every earlier run, or 0 before the first.
+    fence: u64,
     /// The number of restarts since the spec last changed.
     restarts: u32,
     /// The last exit after which it was restarted.
     last_exit: Option<ExitView>,
-    /// The agents that have yet to stop an earlier run.
+    /// The agents that have yet to stop an earlier run, or to release a place.
     unconfirmed: Vec<String>,
 }
 
@@ -228,6 +230,7 @@ impl<W> From<Work<W>> for WorkView<W> {
         Self {
             state: Phase::of(&work),
             ready: work.is_ready(),
+            fence: work.fence(),
             addresses: match &work.state {
                 State::Running(all) => all.iter().map(ToString::to_string).collect(),
                 _ => vec![],

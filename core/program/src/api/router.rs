@@ -81,7 +81,7 @@ fn is_well_formed<W>(route: &Route<W>) -> bool {
     is_free && METHODS.contains(&method) && segments.is_some_and(|mut all| all.all(is_segment))
 }
 
-fn overlap<W>(a: &Route<W>, b: &Route<W>) -> bool {
+pub(super) fn overlap<W>(a: &Route<W>, b: &Route<W>) -> bool {
     let (a_method, a_path) = a.parts();
     let (b_method, b_path) = b.parts();
     let can_match = |a: &str, b: &str| a == b || is_filled(a, b) || is_filled(b, a);

@@ -3,5 +3,6 @@
 mod bounds;
 mod collections;
 mod fixture;
+mod places;
 mod rights;
 mod streams;

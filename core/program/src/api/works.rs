@@ -127,6 +127,18 @@ pub(super) fn routes<W: Spec + JsonSchema>() -> Vec<Route<W>> {
     ]
 }
 
+pub(super) fn relocation<W: Spec>() -> Route<W> {
+    Route::new(
+        "POST /v1/works/{name}/relocate",
+        "relocate_work",
+        "Ends a work's kept place and destroys its disk there, so that it starts anew. It does not \
+         wait for the run. Send `If-Match`, so that a repeated request cannot end the next place.",
+        Output::Empty,
+        relocate,
+    )
+    .conditional()
+}
+
 impl<W: Spec> Source for Works<W> {
     type Item = WorkView<W>;
 
@@ -206,6 +218,13 @@ async fn delete<W: Spec>(request: Request<W>) -> Result<Reply, ApiError> {
         Err(error) if *error.kind() == ErrorKind::Conflict => Err(ApiError::stale(request.name())),
         Err(error) => Err(error.into()),
     }
+}
+
+async fn relocate<W: Spec>(request: Request<W>) -> Result<Reply, ApiError> {
+    let seen = read(&request).await?;
+    // The client names the place that was read, so a later one is safe from this call.
+    request.client().relocate(&seen).await?;
+    Ok(reply::empty(StatusCode::NO_CONTENT))
 }
 
 async fn logs<W: Spec>(request: Request<W>) -> Result<Reply, ApiError> {

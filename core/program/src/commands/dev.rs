@@ -5,14 +5,14 @@ use super::{
     agent::Labels,
     command::{Command, Parts, block_on},
     failure::{Failure, Result},
-    machines::until_drained,
+    machines::{keeps_place, until_drained},
     output::{note, say},
-    server,
+    queues, server,
     signals::Signals,
 };
 use crate::api::{self, PlainHttp};
 use clap::ArgMatches;
-use futures::{StreamExt, future::try_join};
+use futures::{StreamExt, future::pending};
 use luthier_core::Cache;
 use luthier_env::{Env, hex};
 use luthier_orchestrator::fleet::{
@@ -47,6 +47,7 @@ struct Options {
 /// The directory of the server and the agent.
 struct Directory {
     path: PathBuf,
+    is_temporary: bool,
     /// Whether the agent has joined, and has yet to stop its runs.
     may_have_runs: Cell<bool>,
 }
@@ -58,7 +59,7 @@ pub(super) fn command<W: Spec + JsonSchema>(
     let about = "Runs a server and an agent on loopback, until Ctrl-C";
     Command::new("dev", about, run)
         .with_flags(server.all_flags())
-        .with_flags([agent.flags])
+        .with_flags([agent.flags, queues::flag])
 }
 
 fn run<W: Spec + JsonSchema>(
@@ -73,6 +74,7 @@ fn run<W: Spec + JsonSchema>(
     };
     let directory = Directory {
         path,
+        is_temporary,
         may_have_runs: Cell::new(false),
     };
 
@@ -165,15 +167,36 @@ async fn run_agent<W: Spec>(
 
     note("stopping the runs");
     // Only a drain confirms each stop. The removal also ends a run that was bound meanwhile.
-    let removal = async {
+    let leaving = async {
         client
             .set_availability(AGENT_NAME, Availability::Draining)
             .await?;
         until_drained(&client, AGENT_NAME).await?;
-        Ok(client.remove_agent(AGENT_NAME).await?)
+
+        // The removal would end the places, whose disks the next start needs.
+        if !directory.is_temporary && has_kept_places(&client).await? {
+            directory.may_have_runs.set(false);
+            return Result::<_>::Ok(());
+        }
+        client.remove_agent(AGENT_NAME).await?;
+        pending().await
     };
-    signals.finish(try_join(removal, running)).await??;
+    let stopping = async {
+        luthier_env::select! {
+            removed = running => removed,
+            left = leaving => left,
+        }
+    };
+    signals.finish(stopping).await??;
     announced
+}
+
+async fn has_kept_places<W: Spec>(client: &Client<W>) -> Result<bool> {
+    let works = client.list().await?;
+    let mut own = works
+        .iter()
+        .filter(|work| work.agent.as_deref() == Some(AGENT_NAME));
+    Ok(own.any(keeps_place))
 }
 
 /// Runs the agent until it is removed from the fleet, which makes it stop all its runs.

@@ -27,6 +27,7 @@ pub(super) enum Failure {
         known: Vec<String>,
     },
     NoSuchWork(String),
+    RepeatedQueue(String),
     /// These files are not a certificate and its key.
     Certificate(String, luthier_pki::Error),
     /// The input of `apply` has this many mistakes.
@@ -68,6 +69,10 @@ impl fmt::Display for Failure {
                 write!(f, "there is no {what} {name:?}; the {what}s are {known:?}")
             }
             Self::NoSuchWork(name) => write!(f, "there is no work {name:?}"),
+            Self::RepeatedQueue(name) => write!(
+                f,
+                "--queue declares {name:?} twice; give all its settings in one flag"
+            ),
             Self::Certificate(files, _) => write!(f, "cannot serve TLS with {files}"),
             Self::Mistakes(1) => f.write_str("the input has a mistake, so nothing was applied"),
             Self::Mistakes(count) => {

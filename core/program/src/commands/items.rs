@@ -1,4 +1,4 @@
-//! The commands `list`, `describe` and `delete`, for work and for objects.
+//! The commands `list`, `describe` and `delete`, for work and for objects, and `relocate`.
 
 use super::{
     command::Command,
@@ -52,7 +52,14 @@ struct Delete {
     wait: bool,
 }
 
-pub(super) fn commands<W: Spec>() -> [Command<W>; 3] {
+#[derive(clap::Args)]
+#[group(skip)]
+struct Relocate {
+    /// The name of a work with a kept place
+    name: String,
+}
+
+pub(super) fn commands<W: Spec>() -> [Command<W>; 4] {
     [
         Command::on_site("list", "Lists the work, or the objects of a kind", list),
         Command::on_site("describe", "Prints all of a work or an object", describe),
@@ -60,6 +67,11 @@ pub(super) fn commands<W: Spec>() -> [Command<W>; 3] {
             "delete",
             "Stops and removes work, or removes objects",
             delete,
+        ),
+        Command::remote(
+            "relocate",
+            "Ends a work's kept place and destroys its disk there, so that it starts anew",
+            relocate,
         ),
     ]
 }
@@ -194,6 +206,11 @@ async fn delete<W: Spec>(site: &Site<W>, client: &Client<W>, options: Delete) ->
     }
     let mut lines = options.names.iter().map(|name| format!("{name} deleted"));
     lines.try_for_each(say)
+}
+
+async fn relocate<W: Spec>(client: &Client<W>, Relocate { name }: Relocate) -> Result {
+    client.relocate(&find_work(client, &name).await?).await?;
+    say(format_args!("{name} relocated"))
 }
 
 pub(super) async fn find_work<W: Spec>(client: &Client<W>, name: &str) -> Result<Work<W>> {

@@ -68,7 +68,7 @@ pub(super) fn commands<W: Spec>() -> [Command<W>; 8] {
         Command::on_site("servers", "Lists the servers with their health", servers),
         Command::remote(
             "drain",
-            "Moves an agent's work to others, and waits until it has none",
+            "Stops an agent's runs, moves the work without a kept place, and waits for that",
             drain,
         ),
         Command::remote("resume", "Lets a drained agent take work again", resume),
@@ -189,10 +189,20 @@ pub(super) async fn until_drained<W: Spec>(client: &Client<W>, name: &str) -> Re
     }
 }
 
-fn may_run_on<W>(work: &Work<W>, agent: &str) -> bool {
+fn may_run_on<W: Spec>(work: &Work<W>, agent: &str) -> bool {
     let is_bound = work.agent.as_deref() == Some(agent);
-    let has_exited = matches!(work.state, State::Exited(_));
-    (is_bound && !has_exited) || work.unconfirmed.iter().any(|name| name == agent)
+    let may_have_run = || match work.state {
+        // Work with a kept place stays bound, and waits for the end of the drain.
+        State::Pending => !keeps_place(work),
+        State::Exited(_) => false,
+        _ => true,
+    };
+    (is_bound && may_have_run()) || work.unconfirmed.iter().any(|name| name == agent)
+}
+
+pub(super) fn keeps_place<W: Spec>(work: &Work<W>) -> bool {
+    let policy = work.spec.policy();
+    policy.clone().with_kept_place() == policy
 }
 
 async fn resume<W: Spec>(client: &Client<W>, OneAgent { name }: OneAgent) -> Result {

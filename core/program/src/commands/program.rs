@@ -31,7 +31,8 @@ use std::{
 ///
 /// # Caveats
 /// Your flags share a command with the built-in ones, and `dev` has those of both `server` and
-/// `agent`. clap needs their names, and the names of their structs, to differ.
+/// `agent`. clap needs their names, and the names of their structs, to differ. Only `--queue` gives
+/// way to a flag of yours.
 #[must_use = "nothing runs before main()"]
 pub struct Program<W> {
     pub(crate) site: Site<W>,

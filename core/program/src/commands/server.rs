@@ -4,6 +4,7 @@ use super::{
     command::{Command, DEFAULT_SERVER, Flags, Parts, block_on, read_token},
     failure::{Failure, Result},
     output::say,
+    queues,
     signals::Signals,
 };
 use crate::api::{self, PlainHttp};
@@ -93,7 +94,9 @@ pub(super) fn command<W: Spec + JsonSchema>(hooks: &ServerHooks<W>) -> Command<W
             block_on(async |env| run(env, parts, &options, matches).await)
         },
     );
-    command.with_flags(hooks.all_flags())
+    command
+        .with_flags(hooks.all_flags())
+        .with_flags([queues::flag as Flags])
 }
 
 async fn run<W: Spec + JsonSchema>(
@@ -149,6 +152,7 @@ impl<W: Spec> ServerHooks<W> {
         for configure in self.settings {
             builder = configure(builder, matches)?;
         }
+        let builder = queues::configure(builder, matches)?;
         let builder = options.configure(env, builder, guests)?;
         let server = match store {
             Some(store) => builder.with_store(store).start().await?,

@@ -49,6 +49,7 @@ fn facts<W>(site: &Site<W>, work: &Work<W>) -> Markup {
         _ => {}
     }
     short.push(("Runs", work.runs.to_string()));
+    short.push(("Fence", work.fence().to_string()));
     short.push(("Restarts", work.restarts.to_string()));
     short.push(("Yet to stop on", work.unconfirmed.join(", ")));
     short.extend(site.columns.iter().map(|it| (it.heading, (it.cell)(work))));

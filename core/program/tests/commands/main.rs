@@ -3,5 +3,7 @@
 
 mod dev;
 mod files;
+mod places;
+mod queues;
 mod sandbox;
 mod servers;

@@ -14,8 +14,8 @@ use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use luthier_env::{Env, Task, lock};
 use luthier_orchestrator::fleet::{
-    Agent, Capability, Client, Driver, DriverError, Grant, Machine, Role, Server, Spec, State,
-    Stream, Work, kit,
+    Agent, Capability, Client, Driver, DriverError, Grant, Machine, Policy, Role, Server, Spec,
+    State, Stream, Work, kit,
 };
 use luthier_sched::{PodInfo, Resources};
 use schemars::JsonSchema;
@@ -28,6 +28,9 @@ use std::{
 };
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
+/// A game on this map has a kept place.
+pub(super) const SAVED_MAP: &str = "saved";
+
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub(super) struct Game {
     pub(super) map: String,
@@ -36,6 +39,13 @@ pub(super) struct Game {
 impl Spec for Game {
     fn describe(&self, pod: PodInfo) -> PodInfo {
         pod.with_requests(Resources::new(1, 0))
+    }
+
+    fn policy(&self) -> Policy {
+        if self.map == SAVED_MAP {
+            return Policy::new().with_kept_place();
+        }
+        Policy::new()
     }
 }
 
@@ -141,7 +151,7 @@ impl Fleet {
         let builder = kit::with_guests(builder, api::guests(site(), plain).unwrap());
         let server = builder.start().await.unwrap();
 
-        let agent = Agent::new(&machine, "a", Resources::new(10, 0), Engine::default());
+        let agent = Agent::new(&machine, "a", Resources::new(100, 0), Engine::default());
         let address = server.address();
         let token = server.token(Role::Agent);
         let agent = env.spawn("agent", async move {

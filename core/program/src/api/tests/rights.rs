@@ -1,6 +1,6 @@
 //! Every route against every kind of token.
 
-use super::fixture::{Fleet, site};
+use super::fixture::{Fleet, SAVED_MAP, site};
 use crate::api;
 use luthier_orchestrator::fleet::{Capability, Grant, Role};
 use luthier_store::StoreExt;
@@ -23,7 +23,7 @@ const WEBSOCKET: [(&str, &str); 4] = [
 /// Returns each route with a body about the item `name`, and the kinds of tokens that it serves.
 fn table(name: &str) -> Vec<(&'static str, Value, &'static str)> {
     let new = json!({"name": name, "spec": {"map": "dust"}});
-    let update = json!({"spec": {"map": "dust"}});
+    let update = json!({"spec": {"map": SAVED_MAP}});
     let none = || Value::Null;
     vec![
         ("GET /v1/works", none(), READERS),
@@ -31,6 +31,7 @@ fn table(name: &str) -> Vec<(&'static str, Value, &'static str)> {
         ("GET /v1/works/{name}/logs", none(), STREAMERS),
         ("GET /v1/works/{name}/stream", none(), STREAMERS),
         ("PUT /v1/works/{name}", update.clone(), WRITERS),
+        ("POST /v1/works/{name}/relocate", none(), WRITERS),
         ("DELETE /v1/works/{name}", none(), WRITERS),
         ("POST /v1/works", new.clone(), WRITERS),
         ("POST /v1/batch/works", json!({"items": [new]}), WRITERS),
@@ -107,14 +108,10 @@ async fn each_kind_of_token_is_served_only_its_rows() {
         // A write reads first, so its item must exist, in either scope.
         let name = format!("item-{number}");
         for name in [name.clone(), format!("blue--{name}")] {
-            for collection in ["works", "leagues"] {
-                let new = json!({"name": name, "spec": {"map": "first"}});
-                fleet
-                    .call(&format!("POST /v1/{collection}"), new)
-                    .await
-                    .json(201)
-                    .await;
-            }
+            // Only work that has run has a place to give up.
+            fleet.run(&name, SAVED_MAP).await;
+            let new = json!({"name": name, "spec": {"map": "first"}});
+            fleet.call("POST /v1/leagues", new).await.json(201).await;
         }
         for (pattern, body, served) in table(&name) {
             let (status, text) = call(&fleet, &token, pattern, &name, body).await;
