@@ -22,9 +22,26 @@ pub struct Job {
     #[arg(long, default_value_t = 0)]
     #[serde(default)]
     pub retries: u32,
+    /// The queue in which it waits, which the servers must declare
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue: Option<String>,
+    /// The gang that it is a member of
+    #[arg(skip)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gang: Option<Gang>,
     /// The program and its arguments. It can write a result to the file $JOB_RESULT.
     #[arg(last = true, required = true)]
     pub command: Vec<String>,
+}
+
+/// Jobs that start together, once there are slots for all, and are retried together.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Gang {
+    /// The name that its members share.
+    pub name: String,
+    /// The number of its members.
+    pub size: u32,
 }
 
 impl Job {
@@ -34,6 +51,20 @@ impl Job {
             command: vec!["sh".into(), "-c".into(), script.into()],
             ..Self::default()
         }
+    }
+
+    /// Returns `size` copies of the job as the gang `name`. Each is named `NAME-RANK`.
+    pub fn into_gang(self, name: &str, size: u32) -> Vec<(String, Self)> {
+        let gang = Some(Gang {
+            name: name.to_owned(),
+            size,
+        });
+        let member = Self { gang, ..self };
+
+        // Ranks follow the order of the names, so all numbers need as many digits.
+        let digits = size.saturating_sub(1).to_string().len();
+        let names = (0..size).map(|rank| format!("{name}-{rank:0digits$}"));
+        names.map(|name| (name, member.clone())).collect()
     }
 }
 
@@ -46,10 +77,17 @@ impl Spec for Job {
     }
 
     fn policy(&self) -> Policy {
-        Policy::new()
+        let mut policy = Policy::new()
             .with_restart(Restart::OnFailure)
             .with_restart_limit(self.retries)
-            .with_expiry(RETENTION)
+            .with_expiry(RETENTION);
+        if let Some(queue) = &self.queue {
+            policy = policy.with_queue(queue);
+        }
+        if let Some(gang) = &self.gang {
+            policy = policy.with_gang(&gang.name, gang.size);
+        }
+        policy
     }
 }
 

@@ -4,4 +4,4 @@ mod driver;
 mod job;
 
 pub use driver::{LogRequest, driver};
-pub use job::{Job, slots};
+pub use job::{Gang, Job, slots};

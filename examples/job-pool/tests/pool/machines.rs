@@ -1,9 +1,8 @@
 //! The commands for servers and agents.
 
-use crate::PROGRAM;
-use luthier::fleet::Env;
-use luthier_lab::{Daemon, output, wait};
-use std::{net::SocketAddr, process::Command, time::Duration};
+use crate::{PROGRAM, until};
+use luthier_lab::{Daemon, output};
+use std::{net::SocketAddr, process::Command};
 use tempfile::TempDir;
 
 #[tokio::test]
@@ -61,17 +60,4 @@ async fn machines_are_listed_and_only_an_agent_can_be_forgotten_while_it_lives()
         assert_eq!(printed.trim(), format!("{confirmation} the agent one"));
     }
     until("the agent is gone", || call("agents").is_empty()).await;
-}
-
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let env = Env::real();
-    let [limit, interval] = [60_000, 100].map(Duration::from_millis);
-    wait::until(
-        what,
-        limit,
-        interval,
-        |time| env.sleep(time),
-        async || holds(),
-    )
-    .await;
 }
