@@ -360,7 +360,7 @@ impl<W: Spec> Client<W> {
     ///
     /// # Caveats
     /// The agent's runs count as stopped from now on, so turn its machine off first if they are
-    /// [exclusive](Spec::is_exclusive). A live agent stops them when it learns of its removal. Its
+    /// [exclusive](Spec::is_exclusive) and have no lease. A live agent stops them when it learns of its removal. Its
     /// [kept places](super::Policy::with_kept_place) end without being released, so their disks stay.
     pub async fn remove_agent(&self, name: &str) -> Result<()> {
         let name = checked(name)?;

@@ -6,7 +6,7 @@ use std::fmt;
 /// The number of no run. Under it, an agent is assigned the release of a work's place.
 pub(super) const RELEASE: u64 = 0;
 
-/// The parts of a run's ID. A kept place's has the same form, with the number of the place.
+/// The parts of a run's ID.
 #[derive(Debug, PartialEq)]
 pub(super) struct RunId<'a> {
     pub(super) name: &'a str,
@@ -23,6 +23,11 @@ impl<'a> RunId<'a> {
             uid: uid.parse().ok()?,
             run: run.parse().ok()?,
         })
+    }
+
+    /// Returns the ID of its work's kept place of this number. No run has an ID of that form.
+    pub(super) fn place(&self, number: u64) -> String {
+        format!("{}-{}-p{number}", self.name, self.uid)
     }
 }
 

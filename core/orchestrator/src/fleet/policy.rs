@@ -227,7 +227,8 @@ impl Policy {
     /// reached no majority of the servers for `length`, which is from 5 s to a day.
     ///
     /// Once that agent has been lost for twice the length, the run counts as stopped, and the next
-    /// can begin. The end of a lease is no exit, so the work runs again whatever its restart policy.
+    /// can begin. That also holds if the agent is removed. Unless an exit was recorded before the
+    /// lease ended, the work runs again whatever its restart policy.
     /// A length below 15 s may not outlast the failure of one server.
     ///
     /// # Assumptions
@@ -254,7 +255,7 @@ impl Policy {
     ///   that have ended with code 0 are left out of that.
     /// - When one ends with another code, the others end with
     ///   [`LIMIT_EXIT_CODE`](Self::LIMIT_EXIT_CODE). When one is deleted before it has ended, they
-    ///   stop and wait for a new member.
+    ///   stop and wait until the gang has `size` unfinished members again.
     ///
     /// # Caveats
     /// - A gang preempts nothing, and cannot have kept places.

@@ -51,8 +51,8 @@ impl Run {
 
     /// Returns the ID of its [kept place](super::Policy::with_kept_place), if it has one.
     ///
-    /// All runs at one place get the same ID, and no other place has it. It has the form of a run's
-    /// ID, so it can name a directory or a volume.
+    /// All runs at one place get the same ID, and no other place or run has it, even after a restore.
+    /// Like a run's ID it has only lowercase letters, digits and hyphens, so it can name a directory or a volume.
     pub fn place(&self) -> Option<&str> {
         self.place.as_deref()
     }

@@ -330,6 +330,8 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
         #[cfg(test)]
         let folder = if self.membership.poses_as_earlier {
             folder.with_version(1)
+        } else if self.membership.poses_as_previous {
+            folder.with_version(2)
         } else {
             folder
         };

@@ -37,7 +37,6 @@ pub(super) use views::Attempt;
 
 use super::{
     policy::Policy,
-    run::GangMember,
     spec::{self, Json, Needs},
     unknown::Unknown,
     work::{Exit, Phase, Spec, State},
@@ -92,8 +91,6 @@ pub(super) struct Status {
     begun: Option<Begun>,
     kept: Option<Box<Kept>>,
     seat: Option<Box<Seat>>,
-    /// The members of its gang that had succeeded when the gang last gave up its room.
-    succeeded_peers: Box<[GangMember]>,
     restored: Restored,
     /// A run whose stop a server of an earlier release may order, which leaves no record.
     exposed_run: Option<u64>,

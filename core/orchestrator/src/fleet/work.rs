@@ -206,10 +206,18 @@ impl<W> Work<W> {
     /// earlier run under its name, also before a [restore](super::Server::restore). So storage that
     /// refuses a lower fence than the highest that it has seen refuses a replaced run.
     ///
+    /// On a [store of your own](super::ServerBuilder::with_store), that assumes that a server notices
+    /// each restore, so keep the directory of the last one that ran.
+    ///
     /// It is 0 before the first run, and for a run that a server of a release without fences has
     /// recorded.
     pub fn fence(&self) -> u64 {
         self.fence
+    }
+
+    /// Returns whether it holds a [kept place](Policy::with_kept_place), as it does from its first run.
+    pub fn has_kept_place(&self) -> bool {
+        self.place.is_some()
     }
 
     /// Returns whether it is running, and its [`detail`](Self::detail) has `"ready": true`, as

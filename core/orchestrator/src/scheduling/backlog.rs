@@ -76,9 +76,8 @@ struct Waiting {
     pod: Arc<PodInfo>,
     created: Revision,
     queue: QueueId,
-    /// All members of its gang, of which it is the first. It is empty without one.
-    gang: Box<[Arc<PodInfo>]>,
-    /// The hash of its traits, or of its gang's requests.
+    kind: Kind,
+    /// The hash of the hosts that it avoids, or of what its kind adds.
     extras: u64,
     /// The hash of its constraints, from its first refusal.
     shape: Option<u64>,
@@ -90,7 +89,23 @@ struct Waiting {
     due: MonotonicTime,
 }
 
+enum Kind {
+    Single,
+    /// It is the first of these members.
+    Gang(Box<[Arc<PodInfo>]>),
+    /// It is bound to this host.
+    Resize(Box<str>),
+}
+
 impl Waiting {
+    /// Returns the members of its gang, or none.
+    fn gang(&self) -> &[Arc<PodInfo>] {
+        match &self.kind {
+            Kind::Gang(members) => members,
+            Kind::Single | Kind::Resize(_) => &[],
+        }
+    }
+
     fn rank(&self) -> Rank {
         (
             Reverse(self.pod.priority),
@@ -106,7 +121,7 @@ impl Waiting {
 
     /// Returns the pods that are placed with it, and itself.
     fn pods(&self) -> &[Arc<PodInfo>] {
-        match &*self.gang {
+        match self.gang() {
             [] => std::slice::from_ref(&self.pod),
             members => members,
         }
@@ -114,14 +129,14 @@ impl Waiting {
 
     /// Returns the length of the front of its lane. An attempt costs more for a gang.
     fn front(&self) -> usize {
-        if self.gang.is_empty() { FRONT } else { 1 }
+        if self.gang().is_empty() { FRONT } else { 1 }
     }
 
     fn may_gain_from(&self, event: &Event, scheduler: &dyn Scheduler) -> bool {
         // A rejection does not tell which member it is for.
-        if !self.gang.is_empty() {
+        if !self.gang().is_empty() {
             let needs_company = self
-                .gang
+                .gang()
                 .iter()
                 .any(|pod| !(pod.near.is_empty() && pod.spread.is_empty()));
             return needs_company || !matches!(event, Event::PodPlaced(_));
@@ -138,7 +153,7 @@ impl Waiting {
     /// Hashes what placement depends on, apart from the name and the amounts. A collision only
     /// delays work until a sweep.
     fn choose_shape(&self, lines: &BTreeMap<u64, Line>) -> u64 {
-        let shape = |pod: &PodInfo| hash((format!("{pod:?}"), self.extras));
+        let shape = |pod: &PodInfo, extras| hash((format!("{pod:?}"), extras));
         let mut pod = PodInfo::clone(&self.pod)
             .with_uid("")
             .with_requests(Resources::default());
@@ -151,7 +166,7 @@ impl Waiting {
                 .map(|name| (name.clone(), 0)),
         );
 
-        let exact = shape(&pod);
+        let exact = shape(&pod, self.extras);
         if lines.len() < MAX_EXACT_LINES || lines.contains_key(&exact) {
             return exact;
         }
@@ -160,37 +175,46 @@ impl Waiting {
         pod.images.clear();
         pod.preferred.clear();
         pod.started = None;
-        shape(&pod.with_priority(0))
+        let extras = match self.gang() {
+            [] => self.extras,
+            members => hash(members.len()),
+        };
+        shape(&pod.with_priority(0), extras)
     }
 }
 
 impl Backlog {
-    /// Adds or replaces a workload, which is then ready. It shares a line only with those that have
-    /// the same `traits`, such as the hosts that they avoid.
-    pub(super) fn put(&mut self, pod: Arc<PodInfo>, created: Revision, traits: &[String]) {
-        self.insert(pod, created, Box::default(), hash(traits));
+    /// Adds or replaces a workload, which is then ready.
+    pub(super) fn put(&mut self, pod: Arc<PodInfo>, created: Revision, avoided: &[String]) {
+        self.insert(pod, created, Kind::Single, hash(avoided));
+    }
+
+    /// Adds or replaces a workload that waits for other room on its own `host`. Its refusal says
+    /// nothing about others, so it gets a line of its own.
+    pub(super) fn put_resize(&mut self, pod: Arc<PodInfo>, created: Revision, host: &str) {
+        let extras = hash(&pod.uid.0);
+        self.insert(pod, created, Kind::Resize(host.into()), extras);
     }
 
     /// Adds or replaces the first of `members`, which then stands for all.
     pub(super) fn put_gang(&mut self, members: Vec<Arc<PodInfo>>, created: Revision) {
         let requests = Vec::from_iter(members.iter().map(|pod| &pod.requests));
         let extras = hash(format!("{requests:?}"));
-        self.insert(members[0].clone(), created, members.into(), extras);
+        self.insert(
+            members[0].clone(),
+            created,
+            Kind::Gang(members.into()),
+            extras,
+        );
     }
 
-    fn insert(
-        &mut self,
-        pod: Arc<PodInfo>,
-        created: Revision,
-        gang: Box<[Arc<PodInfo>]>,
-        extras: u64,
-    ) {
+    fn insert(&mut self, pod: Arc<PodInfo>, created: Revision, kind: Kind, extras: u64) {
         self.remove(&pod.uid);
         let waiting = Waiting {
             queue: self.queues.of(&pod.uid),
             pod,
             created,
-            gang,
+            kind,
             extras,
             shape: None,
             has_claim: false,
@@ -216,7 +240,7 @@ impl Backlog {
 
     /// Returns the members of the gang for which `uid` stands, or none.
     pub(super) fn gang(&self, uid: &PodUid) -> &[Arc<PodInfo>] {
-        self.all.get(uid).map_or(&[], |waiting| &waiting.gang)
+        self.all.get(uid).map_or(&[], Waiting::gang)
     }
 
     pub(super) fn get(&self, uid: &PodUid) -> Option<&Arc<PodInfo>> {
@@ -265,10 +289,10 @@ impl Backlog {
         waiting.shape = Some(shape);
         waiting.has_claim = has_claim;
         let key = waiting.line().unwrap_or(shape);
-        if waiting.gang.is_empty() {
-            self.reach.refused(key, &waiting.pod, why, cluster);
-        } else {
-            self.reach.widen(key);
+        match &waiting.kind {
+            Kind::Single => self.reach.refused(key, &waiting.pod, why, cluster),
+            Kind::Gang(_) => self.reach.widen(key),
+            Kind::Resize(host) => self.reach.confine(key, host),
         }
         if !self.queues.is_empty() && !why.resolvable_nodes().is_empty() {
             self.crowded_out.insert(waiting.queue, uid.clone());

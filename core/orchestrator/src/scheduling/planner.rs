@@ -76,6 +76,8 @@ struct Known<W> {
     last_failed_on: Option<Box<str>>,
     /// The time before which no host is sought for it to reserve.
     next_search: MonotonicTime,
+    /// Whether the last search has found none.
+    has_no_prospect: bool,
 }
 
 /// The results of some decisions.

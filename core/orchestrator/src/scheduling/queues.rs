@@ -1,17 +1,19 @@
 //! The shares and the limits of queues.
 //!
 //! A share is the dominant one of Ghodsi et al., "Dominant Resource Fairness" (2011), divided by the
-//! weight, as in Kueue's fair sharing. Priority goes before it. Otherwise the room that a preemptor
+//! weight, as in Kueue's fair sharing between queues without nominal quotas.
+//! Priority goes before it. Otherwise the room that a preemptor
 //! frees would go to another queue, and be preempted again.
 
 use super::rooms::{Charge, add, cover};
 use luthier_env::HashMap;
-use luthier_sched::{PodUid, Resources};
+use luthier_sched::{PodInfo, PodUid, Resources};
 use luthier_store::Revision;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     fmt,
+    sync::Arc,
 };
 
 const DEFAULT_QUEUE: &str = "default";
@@ -219,15 +221,12 @@ impl Queues {
             .is_some_and(|it| !it.rule.limits.is_empty())
     }
 
-    /// Returns the amounts by which rooms for these workloads would raise their queue's use.
-    pub(super) fn growth<'a>(
-        &self,
-        pods: impl IntoIterator<Item = (&'a PodUid, &'a Resources)>,
-    ) -> Resources {
+    /// Returns the amounts by which rooms for `pods` would raise their queue's use.
+    pub(super) fn growth(&self, pods: &[Arc<PodInfo>]) -> Resources {
         let mut growth = Resources::default();
-        for (uid, requests) in pods {
-            let mut raised = requests.clone().with_pods(1);
-            if let Some(member) = self.members.get(uid) {
+        for pod in pods {
+            let mut raised = pod.requests.clone().with_pods(1);
+            if let Some(member) = self.members.get(&pod.uid) {
                 cover(&mut raised, &member.charge);
                 add_with_count(&mut raised, &member.charge, -1);
             }
@@ -236,21 +235,27 @@ impl Queues {
         growth
     }
 
-    /// Returns the reason why the workload at `rank` may not raise its queue's use by `growth`.
+    /// Returns the reason why `pods`, which wait at `rank`, may not have room.
     pub(super) fn obstacle(
         &self,
         queue: QueueId,
         rank: &Rank,
-        growth: &Resources,
+        pods: &[Arc<PodInfo>],
     ) -> Option<Obstacle> {
         let queue = self.all.get(queue.0)?;
         let kept = queue.blocked.as_ref().filter(|(first, _)| first < rank);
+        let growth = self.growth(pods);
         let mut full = None;
         for (resource, limit) in &queue.rule.limits {
-            let wanted = amount(growth, resource);
+            let each = pods.iter().map(|pod| match resource.as_str() {
+                "works" => 1,
+                other => amount(&pod.requests, other),
+            });
+            let requested = each.fold(0, i64::saturating_add);
+            let wanted = amount(&growth, resource);
             let kept = kept.map_or(0, |(_, kept)| amount(kept, resource));
             let taken = amount(&queue.used, resource).saturating_add(kept);
-            if wanted > *limit {
+            if wanted > 0 && requested > *limit {
                 return Some(Obstacle::TooLarge(queue.name.clone(), resource.clone()));
             } else if wanted > 0 && taken.saturating_add(wanted) > *limit {
                 full.get_or_insert(resource);
@@ -259,7 +264,8 @@ impl Queues {
         full.map(|resource| Obstacle::Full(queue.name.clone(), resource.clone()))
     }
 
-    /// Keeps `growth` for the workload at `rank`, if it is the first that waits for a limit.
+    /// Keeps `growth` for the workload at `rank`, if it is the first that waits for a limit or has
+    /// reserved room.
     pub(super) fn block(&mut self, queue: QueueId, rank: Rank, growth: Resources) {
         let blocked = &mut self.all[queue.0].blocked;
         if blocked.as_ref().is_none_or(|(first, _)| rank <= *first) {

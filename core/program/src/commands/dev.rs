@@ -5,7 +5,7 @@ use super::{
     agent::Labels,
     command::{Command, Parts, block_on},
     failure::{Failure, Result},
-    machines::{keeps_place, until_drained},
+    machines::until_drained,
     output::{note, say},
     queues, server,
     signals::Signals,
@@ -196,7 +196,7 @@ async fn has_kept_places<W: Spec>(client: &Client<W>) -> Result<bool> {
     let mut own = works
         .iter()
         .filter(|work| work.agent.as_deref() == Some(AGENT_NAME));
-    Ok(own.any(keeps_place))
+    Ok(own.any(|work| work.has_kept_place()))
 }
 
 /// Runs the agent until it is removed from the fleet, which makes it stop all its runs.

@@ -193,16 +193,11 @@ fn may_run_on<W: Spec>(work: &Work<W>, agent: &str) -> bool {
     let is_bound = work.agent.as_deref() == Some(agent);
     let may_have_run = || match work.state {
         // Work with a kept place stays bound, and waits for the end of the drain.
-        State::Pending => !keeps_place(work),
+        State::Pending => !work.has_kept_place(),
         State::Exited(_) => false,
         _ => true,
     };
     (is_bound && may_have_run()) || work.unconfirmed.iter().any(|name| name == agent)
-}
-
-pub(super) fn keeps_place<W: Spec>(work: &Work<W>) -> bool {
-    let policy = work.spec.policy();
-    policy.clone().with_kept_place() == policy
 }
 
 async fn resume<W: Spec>(client: &Client<W>, OneAgent { name }: OneAgent) -> Result {

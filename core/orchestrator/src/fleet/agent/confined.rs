@@ -103,13 +103,9 @@ impl<W: Spec> Driver<W> for Confined<W> {
     }
 
     async fn release(&self, place: &str) -> Result<(), DriverError> {
-        // A run may have the same ID.
-        let subject = format!("place {place}");
-        let place = place.to_owned();
-        self.alone(
-            &subject,
-            |driver, _| async move { driver.release(&place).await },
-        )
+        self.alone(place, |driver, place| async move {
+            driver.release(&place).await
+        })
         .await
     }
 

@@ -48,8 +48,6 @@ struct Leased {
 #[derive(Copy, Clone, PartialEq)]
 enum Phase {
     Held,
-    /// The run has exited while its lease held, so that exit is its own.
-    Exited,
     Stopping,
     Stopped,
 }
@@ -174,16 +172,14 @@ impl Leases {
         }
     }
 
-    /// Notes the exits in a list of the driver, and adds the runs that have lapsed.
+    /// Replaces the states of the runs that have lapsed, whose exits may be due to that.
     pub(super) fn amend(&self, listed: &mut BTreeMap<String, State>) {
         let now = self.now();
-        for (id, run) in lock(&self.runs).iter_mut() {
+        for (id, run) in lock(&self.runs).iter() {
             if run.phase == Phase::Stopped {
                 listed.insert(id.clone(), State::Exited(Policy::LIMIT_EXIT_CODE));
             } else if run.has_lapsed(now) {
                 listed.insert(id.clone(), State::Starting);
-            } else if matches!(listed.get(id), Some(State::Exited(_))) {
-                run.phase = Phase::Exited;
             }
         }
     }
@@ -236,10 +232,6 @@ impl Leased {
     }
 
     fn has_lapsed(&self, now: Duration) -> bool {
-        match self.phase {
-            Phase::Held => !self.term.contains(&now),
-            Phase::Exited => false,
-            Phase::Stopping | Phase::Stopped => true,
-        }
+        self.phase != Phase::Held || !self.term.contains(&now)
     }
 }

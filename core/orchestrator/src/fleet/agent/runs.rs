@@ -469,5 +469,5 @@ impl<W: Spec> Runs<W> {
 
 /// Returns the ID of the place of this number, of the work that has the run `id`.
 fn place_id(id: &str, number: u64) -> String {
-    RunId::parse(id).map_or_else(String::new, |id| RunId { run: number, ..id }.to_string())
+    RunId::parse(id).map_or_else(String::new, |id| id.place(number))
 }

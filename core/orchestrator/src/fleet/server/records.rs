@@ -44,7 +44,7 @@ pub(super) const BY_AGENT: &str = "agent";
 pub(super) const UNHEARD: &str = "unheard";
 /// The index of the work with a leased run, under its agent and under the empty value.
 pub(super) const LEASED: &str = "leased";
-/// The index of a gang's bound members by their binding. Those that end it also have the empty value.
+/// The index of a gang's members by their last binding. Those that end it also have the empty value.
 pub(super) const SEATED: &str = "seated";
 /// The index of the work that waits for an agent, whose only value is empty.
 pub(super) const BACKLOG: &str = "backlog";

@@ -21,14 +21,18 @@ impl<W: Spec> Entry<W> {
         let policy = status.policy();
         let failure = status.last_exit();
         let failure = failure.filter(|it| it.run == status.runs && it.code != 0);
-        let last_choice = status.relocated_from().or(failure.map(|exit| &exit.agent));
+        let gang = status.gang_demand(name, priority);
+        // A gang may need the agent that could not start a member.
+        let unstartable = status.failed_on.first().filter(|_| gang.is_some());
+        let last_choice = status.relocated_from().or(unstartable);
+        let last_choice = last_choice.or(failure.map(|exit| &exit.agent));
 
         let mut demand = Demand {
             last_requests: self.requests(),
             avoided: self.avoided_agents(),
             last_failed_on: last_choice.cloned(),
             needs_current_host: policy.is_some_and(|it| it.needs_current_agent()),
-            gang: status.gang_demand(name, priority),
+            gang,
             queue: policy.and_then(|it| it.queue.clone()),
             scope: scope_of(name).map(str::to_owned),
             ..Demand::new(pod)
@@ -70,11 +74,11 @@ impl<W: Spec> Entry<W> {
     /// Returns the agents that the work must leave, or must not get.
     fn avoided_agents(&self) -> Vec<String> {
         let status = &self.status;
-        if status.home().is_some() || status.seat.is_some() {
+        if status.home().is_some() || status.is_seated() {
             return vec![];
         }
         if status.policy().is_some_and(|it| it.gang.is_some()) {
-            return status.failed_on.clone();
+            return status.stalled_agents().cloned().collect();
         }
 
         let mut avoided = vec![];

@@ -160,7 +160,11 @@ impl Status {
             self.unheard_run = Some(self.runs);
         }
         if trouble == Trouble::Removed {
-            self.strays.retain(|stray| stray.agent != agent);
+            // The machine may be alive, and a lease ends by itself.
+            self.lapse(agent, self.runs);
+            if self.leased_run().is_none_or(|run| run.agent != agent) {
+                self.strays.retain(|stray| stray.agent != agent);
+            }
         }
     }
 
@@ -186,7 +190,7 @@ impl Status {
 
     /// Gives up the run. The next keeps its room, and starts once it has stopped.
     pub(super) fn replace_run(&mut self) {
-        if self.seat.is_some() {
+        if self.is_seated() {
             return self.requeue();
         }
         if let Some(agent) = self.agent().map(str::to_owned) {
@@ -205,7 +209,7 @@ impl Status {
     /// the whole gang follows.
     pub(super) fn vacate(&mut self) -> Place {
         self.set_seat_broken(true);
-        let holds_room = self.seat.is_some() || self.home().is_some();
+        let holds_room = self.is_seated() || self.home().is_some();
         let agent = self.agent().filter(|_| holds_room);
         agent.map_or(Place::Queued, |agent| Place::Reserved(agent.to_owned()))
     }

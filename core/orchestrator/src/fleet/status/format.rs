@@ -12,7 +12,6 @@ use super::{
     Updates, restore::Gap,
 };
 use crate::fleet::{
-    run::GangMember,
     spec::{Json, Needs},
     unknown::Unknown,
     work::State,
@@ -80,8 +79,6 @@ pub(super) struct StoredStatus {
     kept: Option<Box<Kept>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     seat: Option<Box<Seat>>,
-    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
-    succeeded_peers: Box<[GangMember]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     gap: Option<Box<Gap>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -181,7 +178,6 @@ impl From<StoredStatus> for Status {
             begun: stored.begun,
             kept: stored.kept,
             seat: stored.seat,
-            succeeded_peers: stored.succeeded_peers,
             restored: Restored {
                 gap: stored.gap,
                 awaits_confirmation: stored.awaits_confirmation,
@@ -214,7 +210,6 @@ impl From<Status> for StoredStatus {
             begun: status.begun,
             kept: status.kept,
             seat: status.seat,
-            succeeded_peers: status.succeeded_peers,
             gap: status.restored.gap,
             awaits_confirmation: status.restored.awaits_confirmation,
             unknown: status.unknown,

@@ -1,7 +1,7 @@
 //! The rules for the members of a gang.
 //!
 //! The transaction that binds them gives each a *seat*. A member that gives up its run breaks its
-//! seat but keeps its room, until one more transaction disbands all. So the store never shows a part
+//! seat but keeps its room, until one more transaction vacates all. So the store never shows a part
 //! of a gang as bound. As in Kueue's pod groups, members that have succeeded are not needed again.
 
 use super::{Entry, Fate, Place, Status, reports::FAILURES_TO_MOVE};
@@ -18,18 +18,26 @@ pub(super) struct Seat {
     /// A name that all members of one binding share.
     binding: String,
     peers: Vec<GangMember>,
-    is_broken: bool,
+    state: SeatState,
 }
 
-/// The end of a binding, as all its members learn it.
-pub(in crate::fleet) struct Breakup {
-    /// The member whose seat has broken, or that has failed.
-    cause: String,
-    has_failed: bool,
-    succeeded: Box<[GangMember]>,
+#[derive(Copy, Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum SeatState {
+    Whole,
+    Broken,
+    /// It has no room, and waits for the next binding of this many members of the last.
+    Vacant(usize),
 }
 
-/// Gives seats to the members that are about to be bound together. The oldest is the first.
+/// The end of a binding, as all its members learn it. Each names the member that has caused it.
+pub(in crate::fleet) enum Breakup {
+    Failure(String),
+    Deletion(String),
+    /// It also has the number of members that must run again.
+    Restart(String, usize),
+}
+
+/// Gives seats to the members that are about to be bound together.
 pub(in crate::fleet) fn seat_all<W: Spec>(members: &mut [(Arc<Record<Entry<W>>>, Entry<W>)]) {
     let (first, _) = &members[0];
     let binding = format!("{}@{}", first.name(), first.revision().0);
@@ -39,33 +47,31 @@ pub(in crate::fleet) fn seat_all<W: Spec>(members: &mut [(Arc<Record<Entry<W>>>,
         agent: entry.host().unwrap_or_default().to_owned(),
         address: None,
     }));
-    peers.extend_from_slice(&first.status.succeeded_peers);
+    // Those that have succeeded keep their ranks.
+    peers.extend_from_slice(first.status.peers());
     peers.sort_by(|a, b| a.name.cmp(&b.name));
-    peers.dedup_by(|later, bound| later.name == bound.name);
+    peers.dedup_by(|former, bound| former.name == bound.name);
 
     for (_, entry) in members {
-        entry.status.succeeded_peers = Box::default();
         entry.status.seat = Some(Box::new(Seat {
             binding: binding.clone(),
             peers: peers.clone(),
-            is_broken: false,
+            state: SeatState::Whole,
         }));
     }
 }
 
 impl Breakup {
-    /// Returns it if it is due for `seated`, which are all that still have a seat of one binding.
-    pub(in crate::fleet) fn of<W>(seated: &[Arc<Record<Entry<W>>>]) -> Option<Self> {
-        let failed = seated.iter().find(|it| it.status.has_exited());
-        let cause = failed.or_else(|| seated.iter().find(|it| it.status.breaks_gang()))?;
-
-        let mut succeeded = cause.status.peers().to_vec();
-        succeeded.retain(|peer| seated.iter().all(|it| it.name() != peer.name));
-        Some(Self {
-            cause: cause.name().to_owned(),
-            has_failed: failed.is_some(),
-            succeeded: succeeded.into(),
-        })
+    /// Returns it if it is due for `members`, which are all that still have a seat of one binding.
+    pub(in crate::fleet) fn of<W>(members: &[Arc<Record<Entry<W>>>]) -> Option<Self> {
+        let first = |is_cause: fn(&Status) -> bool| {
+            let cause = members.iter().find(|it| is_cause(&it.status))?;
+            Some(cause.name().to_owned())
+        };
+        let failure = first(Status::has_exited).map(Self::Failure);
+        let deletion = || first(Status::is_deleting).map(Self::Deletion);
+        let restart = || Some(Self::Restart(first(Status::breaks_gang)?, members.len()));
+        failure.or_else(deletion).or_else(restart)
     }
 }
 
@@ -74,24 +80,39 @@ impl Status {
         self.seat.as_ref().map(|seat| seat.binding.as_str())
     }
 
-    /// Returns the agent on which the work `name` has its seat.
+    /// Returns whether it has room as a member of its gang.
+    pub(in crate::fleet) fn is_seated(&self) -> bool {
+        matches!(
+            self.seat_state(),
+            Some(SeatState::Whole | SeatState::Broken)
+        )
+    }
+
+    /// Returns the agent on which the work `name` has or had its seat.
     pub(in crate::fleet) fn seated_agent(&self, name: &str) -> Option<&str> {
         let own = self.peers().iter().find(|peer| peer.name == name)?;
         Some(&own.agent)
     }
 
-    /// Returns whether its gang must be disbanded. A loss delay lets a silent agent mend the seat.
+    /// Returns whether it ends its binding. Within a loss delay, a silent agent may mend the seat.
     pub(in crate::fleet) fn breaks_gang(&self) -> bool {
-        self.has_broken_seat() && (self.is_deleting || !self.awaits_agent())
+        let has_left = self.seat.is_some() && (self.has_exited() || self.is_deleting);
+        has_left || (self.has_broken_seat() && !self.awaits_agent())
     }
 
     pub(in crate::fleet) fn has_broken_seat(&self) -> bool {
-        self.seat.as_ref().is_some_and(|seat| seat.is_broken)
+        self.seat_state() == Some(SeatState::Broken)
     }
 
     pub(super) fn set_seat_broken(&mut self, is_broken: bool) {
-        if let Some(seat) = &mut self.seat {
-            seat.is_broken = is_broken;
+        if self.is_seated()
+            && let Some(seat) = &mut self.seat
+        {
+            seat.state = if is_broken {
+                SeatState::Broken
+            } else {
+                SeatState::Whole
+            };
         }
     }
 
@@ -100,57 +121,73 @@ impl Status {
     }
 
     /// Returns the gang with which the work `name` must be bound, if it has one.
-    pub(in crate::fleet) fn gang_demand(&self, name: &str, priority: i32) -> Option<GangDemand> {
+    pub(super) fn gang_demand(&self, name: &str, priority: i32) -> Option<GangDemand> {
+        if let Some(SeatState::Vacant(size)) = self.seat_state() {
+            let key = self.binding()?.to_owned();
+            return Some(GangDemand { key, size });
+        }
         let policy = self.policy()?;
         let gang = policy.gang.as_ref()?;
         let scope = scope_of(name).unwrap_or_default();
         let queue = policy.queue.as_deref().unwrap_or_default();
         let size = gang.size as usize;
-        Some(GangDemand {
-            key: format!("{scope}/{}/{size}/{queue}/{priority}", gang.name),
-            size: size.saturating_sub(self.succeeded_peers.len()).max(1),
-        })
+        let key = format!("{scope}/{}/{size}/{queue}/{priority}", gang.name);
+        Some(GangDemand { key, size })
     }
 
-    /// Gives up the seat after a success, and breaks it after a failure or too many failed starts.
+    /// Gives up the seat after a success, and breaks it if no run can start there.
     pub(super) fn review_seat(&mut self) {
-        if self.seat.is_none() {
+        if self.seat_state() != Some(SeatState::Whole) {
             return;
         }
-        match self.place {
-            Place::Ended { code: 0, .. } => self.seat = None,
-            Place::Ended { .. } => self.set_seat_broken(true),
-            _ if self.failures() >= FAILURES_TO_MOVE && !self.is_at_run_limit() => {
-                let cause = std::mem::take(&mut self.message);
-                self.avoid_agent();
-                self.move_to(Place::Queued, Fate::CannotStart);
-                self.message = cause;
-            }
-            _ => {}
+        if matches!(self.place, Place::Ended { code: 0, .. }) {
+            self.seat = None;
+        } else if self.failures() >= FAILURES_TO_MOVE && !self.is_at_run_limit() {
+            let cause = std::mem::take(&mut self.message);
+            self.avoid_agent();
+            self.move_to(Place::Queued, Fate::CannotStart);
+            self.message = cause;
+        } else if self.stalled_agents().any(|agent| self.is_bound_to(agent)) {
+            self.requeue();
         }
+    }
+
+    /// Returns the agents on which the stop of an earlier run has failed, or takes long.
+    pub(super) fn stalled_agents(&self) -> impl Iterator<Item = &String> {
+        let stalled = self
+            .strays
+            .iter()
+            .filter(|it| it.failure.is_some() || it.is_slow);
+        stalled.map(|it| &it.agent)
     }
 
     pub(super) fn disband(&mut self, breakup: &Breakup) {
-        let is_cause = self.has_broken_seat();
-        self.seat = None;
+        let own_cause = self.has_broken_seat().then(|| self.message.clone());
+        let seat = self.seat.take();
         if self.has_exited() || self.is_deleting {
             return;
         }
 
-        let member = &breakup.cause;
-        if breakup.has_failed {
-            let why = format!("the member {member} of its gang has failed");
-            self.end(Policy::LIMIT_EXIT_CODE, &why);
-        } else {
-            let own = std::mem::take(&mut self.message);
-            self.requeue();
-            self.succeeded_peers.clone_from(&breakup.succeeded);
-            self.message = if is_cause {
-                own
-            } else {
-                format!("stopped together with the member {member} of its gang")
-            };
+        self.requeue();
+        match breakup {
+            Breakup::Failure(member) => {
+                let why = format!("the member {member} of its gang has failed");
+                self.end(Policy::LIMIT_EXIT_CODE, &why);
+            }
+            Breakup::Deletion(member) => {
+                self.message = format!("the member {member} of its gang was deleted");
+            }
+            Breakup::Restart(member, size) => {
+                let shared = || format!("stopped together with the member {member} of its gang");
+                self.message = own_cause.unwrap_or_else(shared);
+                let state = SeatState::Vacant(*size);
+                self.seat = seat.map(|seat| Box::new(Seat { state, ..*seat }));
+            }
         }
         self.condemn_strays();
+    }
+
+    fn seat_state(&self) -> Option<SeatState> {
+        self.seat.as_ref().map(|seat| seat.state)
     }
 }

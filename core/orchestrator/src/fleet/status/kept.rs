@@ -2,7 +2,7 @@
 //!
 //! A work gets its *home* with its first run, and keeps it until it is deleted or relocated. The
 //! place is then *left*, and only that record makes its agent release it. Nomad's sticky host
-//! volumes also tie a task group to its first node, but hold no room there.
+//! volumes likewise tie a task group to its first volume, and so to that node.
 //!
 //! An update that needs other room waits until the scheduler has found it at home. Meanwhile runs
 //! have the last spec that fitted, and afterwards the place holds the larger room until the run has
@@ -22,8 +22,6 @@ use serde_json::value::RawValue;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Kept {
-    /// The number of the latest.
-    count: u64,
     #[serde(skip_serializing_if = "is_default")]
     home: Option<KeptPlace>,
     /// Those that have yet to be released. The work gets no run on their agents.
@@ -44,6 +42,7 @@ pub(super) struct Kept {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct KeptPlace {
     pub(super) agent: String,
+    /// The number of its first run, which no restore lets a later run have.
     pub(super) number: u64,
     /// It covers each spec that a run there may have.
     pub(super) room: Needs,
@@ -74,11 +73,10 @@ impl<W: Spec> Entry<W> {
 
         let kept = status.kept.get_or_insert_default();
         if kept.home.is_none() {
-            kept.count += 1;
             kept.relocated_from = None;
             kept.home = Some(KeptPlace {
                 agent: agent.to_owned(),
-                number: kept.count,
+                number: status.runs,
                 room: self.needs.clone().unwrap_or_default(),
                 failure: None,
             });

@@ -2,7 +2,7 @@
 //!
 //! A fence is a sequencer of Chubby, and the wait beyond the end of a lease is its lock-delay
 //! (Burrows 2006, section 2.4). Nomad's `stop_on_client_after` also stops a run whose agent is cut
-//! off, but leaves it to the user to replace it no earlier.
+//! off and delays its replacement, but needs that agent to be alive.
 
 use super::{Fate, Place, Stamp, Status};
 use crate::fleet::protocol::Terms;

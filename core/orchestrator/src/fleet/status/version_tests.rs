@@ -189,6 +189,27 @@ fn entry_of_the_second_format_is_written_back_and_one_of_a_later_is_refused() {
 }
 
 #[test]
+fn entry_of_the_third_format_is_written_back() {
+    let room = r#"{"cpu":1,"memory":2,"storage":0,"is_exclusive":false}"#;
+    let stored = r#"{"format":"v3","spec":9,"status_v2":{"agent":"b","failures":0,
+        "state":"Pending","message":"","runs":2,"stamp":{"epoch":0,"sequence":0},"strays":[],
+        "is_deleting":false,"begun":{"run":2,"fence":71,"lease":{"secs":20,"nanos":0}},
+        "course":{"runs":2,"policy":{"has_kept_place":true,"lease":{"secs":20,"nanos":0},
+            "gang":{"name":"g","size":2},"queue":"q"}},
+        "kept":{"home":{"agent":"b","number":2,"room":ROOM},"is_drained":true,
+            "left":[{"agent":"a","number":1,"room":ROOM,"failure":"busy"}],
+            "resize":{"placed":"8","refusal":"full"}},
+        "seat":{"binding":"w@5","peers":[{"name":"w","agent":"b"}],"state":{"Vacant":1}}}}"#
+        .replace("ROOM", room);
+    let entry: Entry<Job> = serde_json::from_str(&stored).unwrap();
+    assert_eq!(entry.status.kept_place(), Some(("b", 2)));
+    assert_eq!(
+        json!(entry),
+        serde_json::from_str::<Value>(&stored).unwrap()
+    );
+}
+
+#[test]
 fn restored_work_gets_the_second_format() {
     let mut entry = running(Job(None));
     entry.apply(Event::Restored(luthier_store::Revision(100)));

@@ -143,6 +143,49 @@ fn final_failure_of_one_member_ends_the_others() {
 }
 
 #[test]
+fn member_that_fails_while_its_gang_waits_ends_the_others() {
+    yard(async |y| {
+        y.agent("a", 2).await;
+        let policy = Policy::new().with_gang("g", 2);
+        y.create("launcher", &unit(policy.clone().with_deadline(MINUTE)))
+            .await;
+        y.run("worker", &unit(policy)).await;
+        y.client
+            .set_availability("a", Availability::Draining)
+            .await
+            .unwrap();
+        y.expect_message("worker", "the member launcher of its gang has failed")
+            .await;
+    });
+}
+
+#[test]
+fn restart_does_not_mix_a_gang_with_the_next_of_its_name() {
+    with_gang(async |y| {
+        for rank in 0..3 {
+            y.create(
+                &format!("next-{rank}"),
+                &unit(restarting().with_gang("g", 3)),
+            )
+            .await;
+        }
+        y.exit(&y.get("g-0").await, 1);
+        y.sleep(30).await;
+
+        let starts = y.ground().starts.clone();
+        assert_eq!(starts.len(), 6);
+        for (_, run) in starts {
+            assert!(
+                run.peers()
+                    .iter()
+                    .all(|peer| peer.name[..1] == run.id()[..1]),
+                "{run:?}"
+            );
+        }
+    });
+}
+
+#[test]
 fn deletion_of_one_member_stops_the_others_until_it_is_replaced() {
     with_gang(async |y| {
         y.client.delete("g-2").await.unwrap();

@@ -126,6 +126,24 @@ fn restore_stops_a_run_that_its_backup_lacks_and_keeps_the_disk() {
 }
 
 #[test]
+fn place_shares_its_id_with_no_run_and_no_place_that_a_restore_has_lost() {
+    with_database(async |mut y, db| {
+        let backup = y.back_up().await;
+        y.client.relocate(&db).await.unwrap();
+        y.nth_run("db", 2).await;
+        y.restore(backup).await;
+        y.client.relocate(&db).await.unwrap();
+        y.sleep(30).await;
+
+        let starts = y.ground().starts.clone();
+        let on_b = starts.iter().filter(|(agent, _)| agent == "b");
+        let places = Vec::from_iter(on_b.map(|(_, run)| run.place().unwrap()));
+        assert!(places.len() == 2 && places[0] != places[1], "{places:?}");
+        assert!(starts.iter().all(|(_, run)| run.place() != Some(run.id())));
+    });
+}
+
+#[test]
 fn new_label_and_resize_that_fits_are_applied_to_the_same_run() {
     with_database(async |y, _| {
         y.update("db", |db| db.role = "primary".into())
@@ -220,7 +238,13 @@ fn fixed_settings_are_refused_while_a_server_without_them_is_a_member() {
             );
         }
 
-        let _upgraded = joining("10.0.0.2:7000").start().await.unwrap();
+        joining("10.0.0.2:7000").start().await.unwrap().stop().await;
+        let rollback = joining("10.0.0.2:7000").posing_as_previous().start().await;
+        assert_fails(
+            rollback,
+            ErrorKind::Failed,
+            "luthier-fleet 3, not luthier-fleet 2",
+        );
         y.sleep(5).await;
         y.create("db", &database()).await;
         y.sleep(1).await;

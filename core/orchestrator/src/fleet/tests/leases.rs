@@ -78,14 +78,23 @@ fn exit_that_the_lease_has_caused_is_not_final() {
 }
 
 #[test]
-fn exit_before_the_end_of_the_lease_is_recorded_when_the_agent_returns() {
+fn run_that_exits_while_it_is_cut_off_is_cleaned_up_at_the_end_of_its_lease() {
     with_leased(leased(), async |y, db| {
         y.sim.network.isolate("a");
         y.exit(&db, 3);
-        y.sleep(30).await;
-        y.sim.network.heal();
-        y.sleep(30).await;
-        assert_eq!(y.get("db").await.state, State::Exited(3));
+        y.sleep(21).await;
+        assert!(y.ground().runs.is_empty());
+        y.nth_run("db", 2).await;
+    });
+}
+
+#[test]
+fn removal_of_an_agent_that_is_cut_off_does_not_cut_its_lease_short() {
+    with_leased(leased(), async |y, first| {
+        y.sim.network.isolate("a");
+        y.client.remove_agent("a").await.unwrap();
+        y.nth_run("db", 2).await;
+        assert!(!is_alive(&y, &first));
     });
 }
 

@@ -77,6 +77,48 @@ fn queue_at_its_limit_keeps_its_order_and_holds_up_no_other() {
 }
 
 #[test]
+fn resize_beyond_the_limit_holds_up_no_other_work() {
+    yard_with(with_queues, async |y| {
+        y.agent("a", 8).await;
+        let policy = Policy::new().with_queue("capped").with_kept_place();
+        y.run(
+            "db",
+            &Unit {
+                cores: 2,
+                ..unit(policy)
+            },
+        )
+        .await;
+        y.update("db", |db| db.cores = 4).await.unwrap();
+        y.expect_message("db", "more cpu than the limit").await;
+        y.run("small", &queued("capped", 1)).await;
+    });
+}
+
+#[test]
+fn large_work_gets_its_room_beside_a_limit_and_a_queue_that_can_get_none() {
+    yard_with(
+        |server| with_queues(server).with_overtaking_limit(MINUTE),
+        async |y| {
+            y.agent("a", 3).await;
+            y.agent("b", 2).await;
+            y.create("hopeless", &queued("light", 4)).await;
+            let small = Unit {
+                run_seconds: Some(25),
+                ..queued("capped", 1)
+            };
+            y.run("small", &small).await;
+            y.create("large", &queued("capped", 3)).await;
+            for number in 0..15 {
+                y.create(&format!("small-{number}"), &small).await;
+                y.sleep(10).await;
+            }
+            assert_eq!(y.running().await, ["large"]);
+        },
+    );
+}
+
+#[test]
 fn lost_run_is_replaced_although_its_queue_is_at_its_limit() {
     yard_with(with_queues, async |y| {
         y.agent("a", 3).await;

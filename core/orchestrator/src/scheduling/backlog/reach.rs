@@ -31,8 +31,8 @@ pub(super) struct Reach {
 }
 
 struct Pinned {
-    /// A member. All have the same selector.
-    pod: Arc<PodInfo>,
+    /// A member, unless the hosts are fixed. All have the same selector.
+    pod: Option<Arc<PodInfo>>,
     /// The hosts that match it, or once have.
     hosts: Vec<Arc<str>>,
 }
@@ -60,15 +60,23 @@ impl Reach {
         let hosts = Vec::from_iter(selected.iter().map(|node| Arc::from(cluster.name(node))));
         self.by_host
             .extend(hosts.iter().map(|host| (Arc::clone(host), line)));
-        let pod = pod.clone();
+        let pod = Some(pod.clone());
         self.pinned.insert(line, Pinned { pod, hosts });
+    }
+
+    /// Records that `line` can only use `host`.
+    pub(super) fn confine(&mut self, line: u64, host: &str) {
+        self.remove(line);
+        let hosts = vec![Arc::from(host)];
+        self.by_host.insert((Arc::clone(&hosts[0]), line));
+        self.pinned.insert(line, Pinned { pod: None, hosts });
     }
 
     /// Adds a new or changed host to the lines that select it.
     pub(super) fn add_host(&mut self, host: &NodeInfo) {
         let mut outgrown = vec![];
         for (line, pinned) in &mut self.pinned {
-            let selector = pinned.pod.selector.as_ref();
+            let selector = pinned.pod.as_ref().and_then(|pod| pod.selector.as_ref());
             if selector.is_some_and(|it| it.matches(host))
                 && self.by_host.insert((host.name.clone(), *line))
             {

@@ -1,11 +1,11 @@
 //! The order in which the queues of a backlog get their turns, and their limits.
 
 use super::{
-    Backlog, Waiting,
+    Backlog,
     line::{Lane, Line},
 };
 use crate::scheduling::queues::{Obstacle, QueueId, Queues, Rank};
-use luthier_sched::{PodUid, Resources};
+use luthier_sched::PodUid;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The workloads that are due for an attempt, by queue. No set is empty.
@@ -47,15 +47,26 @@ impl Backlog {
             .all
             .get(uid)
             .filter(|it| self.queues.has_limit(it.queue))?;
-        let growth = self.growth(waiting);
-        let obstacle = self
-            .queues
-            .obstacle(waiting.queue, &waiting.rank(), &growth);
+        let queue = waiting.queue;
+        let obstacle = self.queues.obstacle(queue, &waiting.rank(), waiting.pods());
         match obstacle {
-            Some(Obstacle::Full(..)) => self.queues.block(waiting.queue, waiting.rank(), growth),
-            _ => self.queues.unblock(waiting.queue, uid),
+            Some(Obstacle::Full(..)) => self.keep_quota(uid),
+            _ => self.queues.unblock(queue, uid),
         }
         obstacle
+    }
+
+    /// Keeps the work behind `uid` from taking what it needs of its queue's limits, until its next
+    /// attempt.
+    pub(in crate::scheduling) fn keep_quota(&mut self, uid: &PodUid) {
+        if let Some(waiting) = self
+            .all
+            .get(uid)
+            .filter(|it| self.queues.has_limit(it.queue))
+        {
+            let growth = self.queues.growth(waiting.pods());
+            self.queues.block(waiting.queue, waiting.rank(), growth);
+        }
     }
 
     /// Returns whether `uid` is `other`, or may take room that is reserved for that. The age only
@@ -68,8 +79,13 @@ impl Backlog {
             || (own.queue == other.queue && own.rank() <= other.rank())
     }
 
-    /// Returns whether no queue that lacks room goes before that of `uid`.
-    pub(in crate::scheduling) fn has_turn(&self, uid: &PodUid) -> bool {
+    /// Returns whether no queue that lacks room goes before that of `uid`. Only a workload that
+    /// `may_get_room` counts.
+    pub(in crate::scheduling) fn has_turn(
+        &self,
+        uid: &PodUid,
+        may_get_room: impl Fn(&PodUid) -> bool,
+    ) -> bool {
         let Some(own) = self.all.get(uid) else {
             return false;
         };
@@ -77,6 +93,7 @@ impl Backlog {
         let rivals = self
             .crowded_out
             .values()
+            .filter(|uid| may_get_room(uid))
             .filter_map(|uid| self.all.get(uid));
         rivals
             .filter(|rival| rival.queue != own.queue)
@@ -120,8 +137,8 @@ impl Backlog {
         candidates: impl Iterator<Item = (QueueId, &'a Rank)>,
     ) -> Option<(QueueId, &'a Rank)> {
         let is_admitted = |queue, rank: &Rank| {
-            let growth = || self.growth(&self.all[&rank.2]);
-            !self.queues.has_limit(queue) || self.queues.obstacle(queue, rank, &growth()).is_none()
+            let obstacle = || self.queues.obstacle(queue, rank, self.all[&rank.2].pods());
+            !self.queues.has_limit(queue) || obstacle().is_none()
         };
         // The order is cheaper to check than the limits.
         candidates.fold(None, |best, (queue, rank)| {
@@ -133,11 +150,5 @@ impl Backlog {
                 best
             }
         })
-    }
-
-    fn growth(&self, waiting: &Waiting) -> Resources {
-        let pods = waiting.pods().iter();
-        self.queues
-            .growth(pods.map(|pod| (&pod.uid, &pod.requests)))
     }
 }

@@ -133,6 +133,9 @@ impl<W: Workload> Planner<W> {
         } else {
             self.try_to_reserve(now, pod, &why)
         };
+        if reserved.is_some() {
+            self.backlog.keep_quota(&pod.uid);
+        }
         let cluster = &self.rooms.cluster;
         let is_new = self.backlog.refused(now, &pod.uid, &why, false, cluster);
         if is_new || is_stale || reserved.is_some() {

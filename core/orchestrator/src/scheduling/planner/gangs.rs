@@ -149,7 +149,8 @@ impl<W: Workload> Planner<W> {
         let whole = variant.unwrap_or(&self.rooms.cluster);
         let mut hidden = Hidden::default();
         for pod in members {
-            hidden.merge(Hidden::new(pod, &[], true, whole, &self.labels.by_host));
+            let avoided = &self.known[&pod.uid].avoided;
+            hidden.merge(Hidden::new(pod, avoided, true, whole, &self.labels.by_host));
         }
         let narrowed = hidden.narrow(whole);
         let cluster = narrowed.as_ref().unwrap_or(whole);
@@ -187,13 +188,7 @@ impl<W: Workload> Planner<W> {
         chosen: Vec<String>,
     ) -> Result<Vec<String>, Fault> {
         let known = members.iter().map(|pod| &self.known[&pod.uid]);
-        let failed_on = known.flat_map(|it| {
-            it.avoided
-                .iter()
-                .map(String::as_str)
-                .chain(it.last_failed_on.as_deref())
-        });
-        let failed_on = Vec::from_iter(failed_on);
+        let failed_on = Vec::from_iter(known.filter_map(|it| it.last_failed_on.as_deref()));
         if chosen
             .iter()
             .all(|host| !failed_on.contains(&host.as_str()))

@@ -92,15 +92,18 @@ impl<W: Workload> Planner<W> {
         if !self.overtaking.refused(created) {
             return None;
         }
+        let may_get_room = |uid: &PodUid| self.known.get(uid).is_some_and(|it| !it.has_no_prospect);
         match &self.reserved {
             Some(reserved) if reserved.holder == pod.uid => return Some(reserved.hosts()),
             Some(reserved) if !self.backlog.precedes(&pod.uid, &reserved.holder) => return None,
-            _ if !self.backlog.has_turn(&pod.uid) => return None,
+            _ if !self.backlog.has_turn(&pod.uid, may_get_room) => return None,
             _ => {}
         }
 
         let mut members = self.backlog.gang(&pod.uid).to_vec();
-        let hosts = self.find_hosts(now, pod, &members, why)?;
+        let hosts = self.find_hosts(now, pod, &members, why);
+        self.known.get_mut(&pod.uid)?.has_no_prospect = hosts.is_none();
+        let hosts = hosts?;
         if members.is_empty() {
             members.push(pod.clone());
         }

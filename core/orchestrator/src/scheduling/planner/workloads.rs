@@ -114,6 +114,7 @@ impl<W: Workload> Planner<W> {
         let pod = resized.map_or(pod, |pod| self.identified(*pod, &uid));
         let is_moving = !demand.avoided.is_empty() && fault.is_none();
         let seeks_room = is_active && (host.is_none() || is_moving || is_resizing);
+        let has_no_prospect = former.as_ref().is_some_and(|it| it.has_no_prospect);
         let is_unchanged = self.backlog.get(&uid) == Some(&pod)
             && former.is_some_and(|it| {
                 *it.avoided == *demand.avoided
@@ -134,10 +135,10 @@ impl<W: Workload> Planner<W> {
             gang = Some(self.gangs.join(demand, created, pod));
         } else if !is_unchanged {
             self.end_reservation_of(&uid);
-            // The refusal of a resize says nothing about other workloads, so it gets its own line.
-            let own = Vec::from_iter(is_resizing.then(|| uid.0.to_string()));
-            let traits = if is_resizing { &own } else { &demand.avoided };
-            self.backlog.put(pod, created, traits);
+            match host.filter(|_| is_resizing) {
+                Some(host) => self.backlog.put_resize(pod, created, host),
+                None => self.backlog.put(pod, created, &demand.avoided),
+            }
         }
 
         let known = Known {
@@ -151,6 +152,7 @@ impl<W: Workload> Planner<W> {
             avoided: demand.avoided.into(),
             last_failed_on: demand.last_failed_on.map(Into::into),
             next_search: MonotonicTime::default(),
+            has_no_prospect,
         };
         self.known.insert(uid.clone(), known);
         if let Some(key) = gang {

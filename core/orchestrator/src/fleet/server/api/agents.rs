@@ -161,6 +161,11 @@ impl Agents {
         }
     }
 
+    pub(super) async fn is_draining(&self, name: &str) -> Result<bool> {
+        let setting = self.store.get(format!("{AVAILABILITY}{name}")).await;
+        Ok(availability_in(setting.map_err(Error::store)?.as_ref()) == Availability::Draining)
+    }
+
     /// Deletes an agent's probation, upon which the leader forgets its failures.
     pub(super) async fn release(&self, name: &str) -> Result<()> {
         let agent = self.store.get(format!("{AGENTS}{name}")).await;

@@ -14,7 +14,7 @@ use crate::fleet::{
         records::{WORK, decode, write_entry},
     },
     spec::Json,
-    status::{Entry, Event, Received, Stamp},
+    status::{Entry, Event, Received, Stamp, Trouble},
     work::Spec,
 };
 use futures::future::{join_all, try_join_all};
@@ -126,10 +126,16 @@ impl<W: Spec> Api<W> {
 
         let agent = permit.name;
         let was_bound = entry.status.is_bound_to(agent);
-        let mut is_newly_exposed = false;
+        let mut has_changed = false;
         if entry.status.is_in_doubt(&report.observation) {
             let earlier = self.servers.earlier().await.map_err(Error::store)?;
-            is_newly_exposed = !earlier.is_empty() && entry.apply(Event::Exposed(agent)).must_store;
+            has_changed = !earlier.is_empty() && entry.apply(Event::Exposed(agent)).must_store;
+        }
+        // Otherwise a drain could seem complete, and a run begin before the leader has held it.
+        if entry.status.waits_at_home() && self.agents.is_draining(agent).await? {
+            has_changed |= entry
+                .apply(Event::Troubled(agent, Trouble::Draining))
+                .must_store;
         }
         let is_agent_to_blame = matches!(report.observation, Observation::StartFailed(_))
             && self.agents.state_by_runs(agent).await? != MachineState::Healthy;
@@ -162,7 +168,7 @@ impl<W: Spec> Api<W> {
         {
             Box::pin(self.agents.add_addresses(&mut terms.peers)).await?;
         }
-        if !effects.must_store && !is_newly_exposed {
+        if !effects.must_store && !has_changed {
             return Ok(Decision::unchanged(effects.verdict));
         }
 

@@ -99,7 +99,6 @@ impl<W: Spec> Ledger<W> {
     fn load(&mut self, kvs: Vec<KeyValue>) {
         self.work.clear();
         self.draining.clear();
-        self.past.restore();
         for kv in kvs {
             self.apply(&Event::put(kv, None));
         }
@@ -201,7 +200,7 @@ impl<W: Spec> Ledger<W> {
         has_cause |= new.work.last_exit != old.work.last_exit;
         let [before, after] = [old, new].map(|it| &it.entry.status);
         has_cause |= before.kept_place().is_some() && after.kept_place().is_none();
-        has_cause |= before.binding().is_some() && after.binding().is_none();
+        has_cause |= before.is_seated() && !after.is_seated();
         if new.is_update_of(old) {
             self.updated.insert(id.clone(), new.entry.status.version());
             // An agent goes by the last deadline that it has received, which may be either.

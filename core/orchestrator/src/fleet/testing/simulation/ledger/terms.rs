@@ -18,19 +18,12 @@ pub(super) struct Past {
     fence_floors: BTreeMap<String, u64>,
     /// The fence of each run.
     fences: BTreeMap<String, u64>,
-    /// The agent of each place since the last restore.
+    /// The agent of each place.
     homes: BTreeMap<String, String>,
     /// Each place that was given up, with its agent.
     given_up: BTreeSet<(String, String)>,
     /// The names of the works that have ended with code 0.
     succeeded: BTreeSet<String>,
-}
-
-impl Past {
-    /// A restored fleet may give the ID of a lost place to another.
-    pub(super) fn restore(&mut self) {
-        self.homes.clear();
-    }
 }
 
 impl<W> Run<W> {
@@ -69,7 +62,7 @@ impl<W: Spec> Ledger<W> {
                 uid: work.uid,
                 run,
             }
-            .to_string()
+            .place(run)
         };
         for (agent, number) in status.left_places() {
             past.given_up.insert((place_id(number), agent.to_owned()));
@@ -103,7 +96,7 @@ impl<W: Spec> Ledger<W> {
         );
         if let Some(home) = run.place().and_then(|place| self.past.homes.get(place)) {
             assert!(
-                home == agent || self.before_restore.contains(id),
+                home == agent,
                 "the run {id} starts on {agent}, but its place is on {home}"
             );
         }
@@ -147,10 +140,7 @@ impl<W: Spec> Ledger<W> {
             if !is_bound || status.policy().is_none_or(|it| it.gang.is_none()) {
                 continue;
             }
-            assert!(
-                status.binding().is_some(),
-                "{name} is bound without its gang"
-            );
+            assert!(status.is_seated(), "{name} is bound without its gang");
 
             for peer in status.peers() {
                 let has_room = self.work.get(&peer.name).is_some_and(|it| {
