@@ -123,6 +123,14 @@ struct FleetHttpGuide;
 struct FleetTenantsGuide;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-places.md")]
+struct FleetPlacesGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-gangs.md")]
+struct FleetGangsGuide;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../../docs/sdk/fleet-processes.md")]
 struct FleetProcessesGuide;
 
