@@ -23,9 +23,12 @@ const DEBIAN: &[(&str, &str)] = &[
     ("faketime", "faketime"),
     ("iproute2", "ip"),
     ("iptables", "iptables"),
+    // For the XML and ICU libraries, which PostgreSQL's server links.
+    ("libxml2-utils", "xmllint"),
     ("nftables", "nft"),
     ("openssl", "openssl"),
     ("passt", "pasta"),
+    ("postgresql-client-15", "/usr/lib/postgresql/15/bin/psql"),
     ("python3", "/usr/bin/python3"),
     ("python3-pip", "pip3"),
     ("redis-tools", "redis-cli"),
@@ -52,8 +55,8 @@ const DEBIAN_SERVERS: &[(&str, &[&str])] = &[
 ];
 
 /// Debian packages that are unpacked whole, each into a directory of its name, because installing
-/// one could change the machine's firewall.
-const DEBIAN_TREES: &[&str] = &["ufw"];
+/// one could start a server or change the machine's firewall.
+const DEBIAN_TREES: &[&str] = &["postgresql-15", "ufw"];
 
 /// conda-forge packages, each with its programs and the names under which tests look for them.
 /// Paths are relative to the package's `bin`, and a directory of programs is linked as a whole.

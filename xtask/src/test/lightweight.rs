@@ -29,6 +29,7 @@ const CRATES_WITHOUT_KUBERNETES: &[&str] = &[
     "luthier-example-node-network",
     "luthier-example-orchestrator-parts",
     "luthier-example-platform",
+    "luthier-example-postgres",
 ];
 const PACKAGE_COUNT_LIMIT: usize = 40;
 

@@ -22,6 +22,10 @@ const PROGRAMS: &[(&str, &str)] = &[
         "docker-registry ip kubectl nft",
     ),
     ("luthier-example-platform", "busybox etcd-3.5 ip nft pip3"),
+    (
+        "luthier-example-postgres",
+        "/usr/lib/postgresql/15/bin/psql ip postgresql-15 xmllint",
+    ),
     ("luthier-example-sites", "nft nginx"),
     ("luthier-fstree", ""),
     ("luthier-kubelet", ""),

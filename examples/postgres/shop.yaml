@@ -1,0 +1,5 @@
+kind: databases
+name: shop
+spec:
+  port: 5440
+  password: change-me
