@@ -3,12 +3,13 @@
 use super::{
     command::{Access, Command, Flags, Parts, block_on},
     failure::{Failure, Result},
+    output::note,
     signals::Signals,
 };
 use clap::ArgMatches;
 use futures::future::LocalBoxFuture;
 use luthier_env::Env;
-use luthier_orchestrator::fleet::{Agent, Machine, Spec, kit::check_name};
+use luthier_orchestrator::fleet::{Agent, ErrorKind, Machine, Spec, kit::check_name};
 use luthier_sched::Resources;
 use std::{
     fs,
@@ -93,6 +94,13 @@ fn run<W: Spec>(parts: Parts<W>, options: Options, matches: &ArgMatches) -> Resu
                 agent = agent.with_address(address);
             }
             let Err(error) = agent.run(&servers, &token).await;
+            if *error.kind() == ErrorKind::Revoked {
+                let folder = directory.join("agent");
+                note(format_args!(
+                    "the agent's own folder is {}; the data beside it may be the only copy",
+                    folder.display()
+                ));
+            }
             Err(error.into())
         };
         // Dropping the agent leaves its runs alive.

@@ -79,7 +79,7 @@ pub(super) fn commands<W: Spec>() -> [Command<W>; 8] {
         ),
         Command::remote(
             "forget",
-            "Revokes an agent whose machine is gone for good",
+            "Revokes an agent whose machine is gone for good. Work with a kept place there gets an empty one.",
             forget,
         ),
         Command::remote(

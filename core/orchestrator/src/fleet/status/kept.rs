@@ -266,7 +266,7 @@ impl Status {
         let awaited = self
             .left()
             .first()
-            .filter(|it| self.has_release_for(&it.agent));
+            .filter(|it| self.is_deleting || self.has_release_for(&it.agent));
         let refusal = self.resize().map(|it| it.refusal.as_str());
 
         let message = if let Some(agent) = self.drained_agent().filter(|_| !self.has_exited()) {

@@ -104,11 +104,11 @@ impl<W: Spec> Entry<W> {
             return release.unwrap_or_else(|| self.final_message());
         }
         let is_silent = |stray: &Stray| matches!(stray.fate, Fate::Silent(_));
-        let is_waiting = !self.is_finished()
-            && !status.is_in_restart_delay()
-            && !(status.waits_at_home() && status.latest_stray().is_some_and(is_silent))
-            && (self.awaits_stray()
-                || (status.latest_stray().is_some() && status.is_held_by_policy()));
+        let has_own_reason = self.is_finished()
+            || status.is_in_restart_delay()
+            || (status.waits_at_home() && status.latest_stray().is_some_and(is_silent));
+        let is_held = status.latest_stray().is_some() && status.is_held_by_policy();
+        let is_waiting = !has_own_reason && (self.awaits_stray() || is_held);
         let stuck = status
             .strays
             .iter()

@@ -103,6 +103,24 @@ fn relocation_releases_one_place_however_often_it_is_repeated() {
 }
 
 #[test]
+fn deletion_keeps_the_disk_and_the_name_until_a_silent_agent_returns() {
+    with_database(async |y, _| {
+        y.kill("a");
+        y.client.delete("db").await.unwrap();
+        assert_eq!(
+            y.get("db").await.message,
+            "waiting for the release of the place on a"
+        );
+        y.sleep(300).await;
+        assert_eq!(y.ground().disks.len(), 1);
+
+        y.agent("a", 2).await;
+        assert!(y.ground().disks.is_empty());
+        assert!(y.client.get("db").await.unwrap().is_none());
+    });
+}
+
+#[test]
 fn removal_of_the_agent_moves_the_work_and_releases_nothing() {
     with_database(async |y, _| {
         y.client.remove_agent("a").await.unwrap();

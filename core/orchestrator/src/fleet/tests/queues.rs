@@ -183,6 +183,19 @@ fn tenant_has_the_queue_of_its_scope_and_no_other() {
 }
 
 #[test]
+fn negative_request_is_refused_at_creation_and_in_an_update() {
+    yard_with(with_queues, async |y| {
+        let refusal = y.client.create("w", &queued("capped", -1)).await;
+        assert_fails(refusal, ErrorKind::Invalid, "requests -1 of cpu");
+
+        y.agent("a", 1).await;
+        y.run("w", &queued("capped", 1)).await;
+        let refusal = y.update("w", |work| work.cores = -2).await;
+        assert_fails(refusal, ErrorKind::Invalid, "requests -2 of cpu");
+    });
+}
+
+#[test]
 fn undeclared_queue_and_weight_of_zero_are_refused() {
     yard(async |y| {
         let refusal = y.client.create("w", &queued("typo", 1)).await;

@@ -164,7 +164,10 @@ impl<W: Workload> Planner<W> {
         obstacle: &Obstacle,
         plan: &mut Plan<W>,
     ) {
-        let reason = obstacle.to_string();
+        let mut reason = obstacle.to_string();
+        if let size @ 2.. = self.backlog.gang(&pod.uid).len() {
+            reason.push_str(&format!(", counting all {size} members of its gang"));
+        }
         self.end_reservation_of(&pod.uid);
         if let Obstacle::Full(..) = obstacle {
             let mut why = Rejection::default();

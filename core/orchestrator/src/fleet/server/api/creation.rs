@@ -28,6 +28,7 @@ impl<W: Spec> Api<W> {
         if let Some(policy) = policy {
             entry = entry.with_settings(policy.clone());
         }
+        check_requests("create", name, &entry)?;
         let has_fixed_settings = self.check_settings(name, &entry)?;
 
         // The write checks that the name is free, but a full backlog must not refuse a repetition.
@@ -93,4 +94,27 @@ impl<W: Spec> Api<W> {
             Servers::Plugged(_) => (self.env.wall().0 / 1000).max(self.restored),
         }
     }
+}
+
+/// Rejects a negative request, which would add room to its agent and to its queue.
+pub(super) fn check_requests<W: Spec>(
+    op: &'static str,
+    name: &str,
+    entry: &Entry<W>,
+) -> Result<()> {
+    let requests = entry.requests().unwrap_or_default();
+    let basic = [
+        ("cpu", requests.cpu),
+        ("memory", requests.memory),
+        ("storage", requests.ephemeral_storage),
+    ];
+    let others = requests
+        .others
+        .iter()
+        .map(|(name, amount)| (&**name, *amount));
+    let Some((resource, amount)) = basic.into_iter().chain(others).find(|(_, it)| *it < 0) else {
+        return Ok(());
+    };
+    let why = format!("it requests {amount} of {resource}, and a request cannot be negative");
+    Err(Error::new(ErrorKind::Invalid, op, name, why))
 }

@@ -1,6 +1,6 @@
 //! The requests that change a work only if it is as its client has seen it.
 
-use super::Api;
+use super::{Api, creation::check_requests};
 use crate::{
     Workload,
     fleet::{
@@ -39,13 +39,17 @@ impl<W: Spec> Api<W> {
             self.check_releases("update", name).await?;
             entry.guard();
             let time = self.monitor.time().map_err(Error::membership)?;
+            if entry.status.is_deleting() {
+                return Err(refusal(ErrorKind::Invalid, "it is being deleted"));
+            }
             if entry.is_finished() || entry.status.is_overdue(time.passed) {
-                let why = "it has exited, is past its deadline or is being deleted";
+                let why = "it has exited, or is past its deadline";
                 return Err(refusal(ErrorKind::Invalid, why));
             }
             if let Some(cause) = entry.apply(Event::Updated(name, update, time)).refusal {
                 return Err(Error::new(ErrorKind::Invalid, "update", name, cause));
             }
+            check_requests("update", name, &entry)?;
             let txn = self.hold_after_restore(&mut entry).await?;
             if self.write(txn, name, kv.modified, &entry).await? {
                 tracing::info!(work = name, agent = entry.host(), "the spec is updated");

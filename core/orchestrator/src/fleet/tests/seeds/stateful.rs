@@ -7,7 +7,7 @@ const QUEUES: [&str; 2] = ["limited", "heavy"];
 pub(super) fn simulation(seed: u64) -> Simulation<Newer> {
     Simulation::new(workload)
         .with_rounds(3)
-        .with_servers(if seed % 5 == 0 { 3 } else { 1 })
+        .with_servers(if seed.is_multiple_of(5) { 3 } else { 1 })
         .with_agents(AGENTS, Resources::new(4, 0))
         .with_server(move |server| {
             let limited = WorkQueue::new().with_limit("cpu", 4);
