@@ -142,7 +142,7 @@ impl Status {
         }
         if matches!(self.place, Place::Ended { code: 0, .. }) {
             self.seat = None;
-        } else if self.failures() >= FAILURES_TO_MOVE && !self.is_at_run_limit() {
+        } else if self.should_try_another_agent() {
             let cause = std::mem::take(&mut self.message);
             self.avoid_agent();
             self.move_to(Place::Queued, Fate::CannotStart);
@@ -185,6 +185,13 @@ impl Status {
             }
         }
         self.condemn_strays();
+    }
+
+    /// A gang that returns to an agent which has failed it has found no other. The agent's backoff
+    /// then paces the starts, until the failures clear that record.
+    fn should_try_another_agent(&self) -> bool {
+        let has_returned = self.failed_on.iter().any(|agent| self.is_bound_to(agent));
+        self.failures() >= FAILURES_TO_MOVE && !has_returned && !self.is_at_run_limit()
     }
 
     fn seat_state(&self) -> Option<SeatState> {

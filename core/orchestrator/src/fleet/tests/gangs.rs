@@ -212,6 +212,25 @@ fn gang_leaves_an_agent_that_cannot_start_a_member() {
 }
 
 #[test]
+fn gang_that_fits_only_on_a_broken_agent_waits_there_for_its_recovery() {
+    yard(async |y| {
+        y.ground().broken.insert("a".into());
+        y.agent("a", 3).await;
+        create_gang(&y, "g", 3).await;
+        y.sleep(120).await;
+        let member = y.get("g-0").await;
+        assert!(
+            member.runs <= 4 && member.message.contains("no such device"),
+            "{member:?}"
+        );
+
+        y.ground().broken.clear();
+        y.sleep(60).await;
+        assert_eq!(y.running().await.len(), 3);
+    });
+}
+
+#[test]
 fn overdue_gang_is_not_overtaken_for_ever() {
     yard_with(
         |server| server.with_overtaking_limit(MINUTE),

@@ -3,6 +3,7 @@
 use super::*;
 
 const QUEUES: [&str; 2] = ["limited", "heavy"];
+const MAX_RUNS: u64 = 50;
 
 pub(super) fn simulation(seed: u64) -> Simulation<Newer> {
     Simulation::new(workload)
@@ -22,6 +23,15 @@ pub(super) fn simulation(seed: u64) -> Simulation<Newer> {
         .with_driver(|env| {
             let driver = ModelDriver::new(env, behaviour);
             move |_: &Machine| driver.clone()
+        })
+        .with_invariant(|all| {
+            for work in all {
+                assert!(
+                    work.runs < MAX_RUNS,
+                    "{} restarts without a pause",
+                    work.name
+                );
+            }
         })
         .with_sickness()
         .with_restores()
