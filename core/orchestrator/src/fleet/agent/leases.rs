@@ -83,13 +83,17 @@ impl Leases {
         sent: Duration,
         length: Duration,
     ) -> io::Result<RunLease> {
-        let term = {
-            let mut runs = lock(&self.runs);
-            let run = runs.entry(id.to_owned());
-            run.or_insert(Leased::new(sent..sent + length)).term.clone()
-        };
+        if lock(&self.runs).contains_key(id) {
+            return Ok(self.file(id));
+        }
+        let term = sent..sent + length;
+        lock(&self.runs).insert(id.to_owned(), Leased::new(term.clone()));
         self.granted.notify_waiters();
-        self.write(id, term).await?;
+        if let Err(error) = self.write(id, term).await {
+            // No driver has had it, so this is a failed start and no lapse.
+            self.forget(id).await;
+            return Err(error);
+        }
         Ok(self.file(id))
     }
 
@@ -159,7 +163,7 @@ impl Leases {
         }
     }
 
-    /// Forgets a run that was stopped on a verdict.
+    /// Forgets a run that was stopped on a verdict, or has not begun.
     pub(super) async fn forget(&self, id: &str) {
         if lock(&self.runs).remove(id).is_some() {
             let file = self.file(id);

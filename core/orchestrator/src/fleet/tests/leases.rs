@@ -99,6 +99,20 @@ fn removal_of_an_agent_that_is_cut_off_does_not_cut_its_lease_short() {
 }
 
 #[test]
+fn full_disk_ends_a_leased_run_and_fails_the_starts_of_only_one_more() {
+    let spec = unit(leased().policy.with_kept_place());
+    with_leased(spec, async |y, first| {
+        y.machines.sicken("a", Sickness::FullDisk);
+        y.sleep(300).await;
+        assert!(!is_alive(&y, &first));
+        y.expect_message("db", "cannot save the lease").await;
+
+        y.machines.cure("a");
+        y.nth_run("db", 2).await;
+    });
+}
+
+#[test]
 fn run_is_replaced_although_most_agents_are_silent() {
     with_leased(leased(), async |y, _| {
         y.kill("a");
