@@ -188,6 +188,20 @@ pub use luthier_program::Program;
 #[doc(inline)]
 pub use luthier_sched::{NodeSelector, PodInfo, PodSelector, Resources};
 
+// With globs of both `luthier` and `luthier::orchestrator`, the name `fleet` can lead here. So this
+// module has every name that the other had in 0.1.2.
+#[cfg(feature = "fleet-network")]
+#[doc(hidden)]
+pub use luthier_orchestrator::fleet::AgentNetwork;
+#[cfg(all(feature = "fleet", feature = "simulated"))]
+#[doc(hidden)]
+pub use luthier_orchestrator::fleet::SimulatedMachines;
+#[cfg(feature = "fleet")]
+#[doc(hidden)]
+pub use luthier_orchestrator::fleet::{
+    ContainerSpec, Containers, LogSettings, NetworkSettings, Service,
+};
+
 /// The driver for work that runs in containers, with logs, probes and pull credentials.
 ///
 /// [`Containers`](containers::Containers) takes any [runtime](crate::runtime::ContainerRuntime).
