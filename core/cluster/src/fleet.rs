@@ -191,13 +191,13 @@ pub use luthier_sched::{NodeSelector, PodInfo, PodSelector, Resources};
 // With globs of both `luthier` and `luthier::orchestrator`, the name `fleet` can lead here. So this
 // module has every name that the other had in 0.1.2.
 #[cfg(feature = "fleet-network")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use luthier_orchestrator::fleet::AgentNetwork;
 #[cfg(all(feature = "fleet", feature = "simulated"))]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use luthier_orchestrator::fleet::SimulatedMachines;
 #[cfg(feature = "fleet")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use luthier_orchestrator::fleet::{
     ContainerSpec, Containers, LogSettings, NetworkSettings, Service,
 };
