@@ -12,7 +12,7 @@ pub use server::Server;
 
 use crate::{
     builtin::core::Advertiser,
-    http::{self, Mount, Router},
+    http::{self, ApiService, Mount, Router},
     loopback::LoopbackPolicy,
     plugins::audit::Auditor,
     request::Identity,
@@ -89,6 +89,20 @@ impl ApiServer {
         http::client_with(router, None, certificate, running)
     }
 
+    /// Returns the API as a tower service, for an HTTP server of your own.
+    pub fn service(&self) -> ApiService {
+        ApiService::new(self.0.router.clone(), self.0.running.clone())
+    }
+
+    /// Waits until the audit events so far are written. For `ControlPlane` only.
+    #[doc(hidden)]
+    #[compiled_once]
+    pub async fn flush_audit_log(&self) {
+        if let Some(auditor) = &self.0.auditor {
+            auditor.flush().await;
+        }
+    }
+
     /// Returns the JSON of an object of the core group from the server's cache, without a request.
     /// For `luthier::testing` only.
     #[doc(hidden)]
@@ -126,7 +140,7 @@ impl ApiServer {
     /// Returns the CAs of the [`AuthenticatingProxy`]. The `tls` of [`serve`](Self::serve) must accept
     /// their client certificates besides the cluster's.
     pub fn proxy_authority_pem(&self) -> Option<&str> {
-        Some(&self.0.router.proxies()?.authority_pem)
+        self.0.router.fixed_proxy_authority_pem()
     }
 
     /// Serves like [`serve`](Self::serve), but passes the requests for `mounts` to their handlers.

@@ -21,6 +21,7 @@ mod revocable;
 mod route;
 mod router;
 mod serve;
+mod service;
 mod span;
 mod tunnel;
 mod warnings;
@@ -28,6 +29,7 @@ mod yielding;
 
 pub use crate::response::{ApiResponse, Body, Format, Media, Shape};
 pub use mount::{ClientAddress, Mount};
+pub use service::ApiService;
 
 #[allow(deprecated)]
 #[doc(hidden)]

@@ -36,6 +36,7 @@
 //! | check or change writes | [`Builder::admit`], [`Builder::mutate`], [`extend::Admission`] |
 //! | serve a kind that is not stored | [`extend::Resource::computed`] |
 //! | serve other paths on the same port | [`Mount`] |
+//! | serve the API inside your own HTTP server | [`ApiService`] |
 //! | serve `kubectl top` and autoscalers | [`Builder::with_resource_metrics`] |
 //! | reach kubelets in your own way | [`nodes::NodeDialer`] |
 //! | sign tokens, encrypt Secrets | [`authentication::Authenticator`], [`encryption::Encryptor`] |
@@ -173,7 +174,7 @@ pub use compat::{
 pub use dial::{LocalServices, nodes};
 pub use error::{BuildError, BuildErrorKind};
 #[doc(inline)]
-pub use http::{ClientAddress, Mount};
+pub use http::{ApiService, ClientAddress, Mount};
 pub use luthier_outbound::Proxies;
 #[doc(hidden)]
 pub use plugins::admission::node_may_label;

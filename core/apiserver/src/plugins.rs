@@ -7,5 +7,6 @@ pub(crate) mod audit;
 pub mod authentication;
 pub(crate) mod authorization;
 pub(crate) mod computed;
+pub(crate) mod delegation;
 pub(crate) mod fairness;
 pub(crate) mod resource_metrics;

@@ -9,6 +9,8 @@ mod checks;
 mod components;
 #[cfg(feature = "server")]
 mod joining;
+#[cfg(feature = "controllers")]
+mod own_kinds;
 #[cfg(any(feature = "controllers", feature = "scheduler"))]
 mod packed_kinds;
 #[cfg(all(feature = "server", feature = "worker"))]
@@ -42,6 +44,8 @@ pub struct ControlPlane {
     #[cfg(feature = "operator")]
     informers: luthier_kube::Informers,
     metrics: Metrics,
+    #[cfg(all(feature = "controllers", any(feature = "kubelet", feature = "server")))]
+    scope: own_kinds::Scope,
     stop: Cancel,
     tasks: Vec<Task<ShutdownReport>>,
     #[cfg(feature = "server")]
@@ -86,7 +90,11 @@ impl ControlPlane {
         runtime: impl luthier_runtime::ContainerRuntime,
     ) -> luthier_kubelet::Builder {
         let node = Identity::new(format!("system:node:{name}")).group("system:nodes");
-        let (env, client) = (self.env.node(name, None), self.api.client(node));
+        let client = match self.require_workloads("kubelet") {
+            Ok(()) => self.api.client(node),
+            Err(conflict) => rejecting_client(&conflict),
+        };
+        let env = self.env.node(name, None);
         luthier_kubelet::Kubelet::builder(env, client, std::sync::Arc::new(runtime)).node_name(name)
     }
 
@@ -114,6 +122,18 @@ impl ControlPlane {
     #[cfg(feature = "operator")]
     pub fn informers(&self) -> &luthier_kube::Informers {
         &self.informers
+    }
+
+    /// Rejects the method `call` unless the control plane serves workloads.
+    #[cfg(any(feature = "kubelet", feature = "server"))]
+    #[cfg_attr(not(feature = "controllers"), allow(unused_variables))]
+    #[cfg_attr(not(feature = "kubelet"), allow(dead_code))]
+    pub(crate) fn require_workloads(&self, call: &str) -> Result<(), Error> {
+        #[cfg(feature = "controllers")]
+        if self.scope != own_kinds::Scope::Cluster {
+            return Err(self.scope.conflict(call));
+        }
+        Ok(())
     }
 
     /// Returns the metrics of the control loops.
@@ -162,6 +182,7 @@ impl ControlPlane {
                 }
             }
         }
+        self.api.flush_audit_log().await;
         #[cfg(feature = "server")]
         if let Some(served) = self.served {
             served.stop(&self.api).await;
@@ -172,6 +193,19 @@ impl ControlPlane {
         debug!(tasks = ?self.env.stragglers(), "control plane stopped");
         combined
     }
+}
+
+/// Returns a client whose requests all get 400, at which a kubelet's start fails. It would retry a
+/// 404 without end.
+#[cfg(feature = "kubelet")]
+fn rejecting_client(why: &Error) -> Client {
+    let status = luthier_object::status::Status::new(400, "BadRequest", why.to_string());
+    let body = status.to_json().to_string().into_bytes();
+    let reject = move |_| {
+        let response = http::Response::builder().status(400);
+        std::future::ready(response.body(kube::client::Body::from(body.clone())))
+    };
+    Client::new(tower::service_fn(reject), "default")
 }
 
 #[cfg(test)]

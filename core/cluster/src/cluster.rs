@@ -108,6 +108,7 @@
 //! | add a scheduler or its plugins | [`Builder::with_scheduler`], [`Profiles`] |
 //! | keep the state in etcd, or in a store of your own | [`Builder::with_datastore`], [`Builder::with_store`] |
 //! | use a runtime or a network of your own | [`WorkerBuilder::with_runtime`], [`WorkerBuilder::with_network`] |
+//! | serve only kinds of your own, alone or behind Kubernetes | [`Builder::without_workloads`], [`Builder::aggregated_by`] |
 //! | add built-in kinds, or authentication of your own | [`Builder::with_api`], [`api::extend`] |
 //! | apply a folder of manifests | [`manifests`] |
 //! | manage tokens, servers, certificates and backups | [`admin`] |
@@ -189,9 +190,12 @@ pub use {::k8s_openapi, ::kube};
 pub mod api {
     #[doc(inline)]
     pub use luthier_apiserver::{
-        Access, ApiServer, AuditLog, Builder, ClientAddress, Identity, LocalServices, Oidc,
-        Proxies, extend, terms,
+        Access, ApiServer, ApiService, AuditLog, Builder, ClientAddress, Identity, LocalServices,
+        Oidc, Proxies, authentication::Authenticator as TokenAuthenticator, encryption::Encryptor,
+        extend, terms,
     };
+    #[doc(inline)]
+    pub use luthier_pki::{CertificateAuthority, TokenKey};
 }
 
 #[cfg(feature = "console")]

@@ -86,6 +86,7 @@ mod json;
 mod live;
 mod local_path;
 mod namespace;
+mod needed_kinds;
 mod nodes;
 mod options;
 mod pacing;

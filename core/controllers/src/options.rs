@@ -1,8 +1,8 @@
 //! The configuration of the controllers.
 
-use crate::aliases::refers_to;
+use crate::{aliases::refers_to, needed_kinds};
 use ipnet::IpNet;
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 /// The configuration of the controllers. The defaults are those of kube-controller-manager.
 ///
@@ -55,6 +55,8 @@ pub struct Options {
     pub autoscaler_cpu_initialization_period: Duration,
     /// The time from a pod's start in which becoming unready counts as never having been ready.
     pub autoscaler_initial_readiness_delay: Duration,
+    /// The kinds that some controller needs, and that the API server lacks.
+    unserved_kinds: BTreeSet<&'static str>,
 }
 
 impl Default for Options {
@@ -74,6 +76,7 @@ impl Default for Options {
             autoscaler_tolerance: 0.1,
             autoscaler_cpu_initialization_period: Duration::from_secs(300),
             autoscaler_initial_readiness_delay: Duration::from_secs(30),
+            unserved_kinds: BTreeSet::new(),
         }
     }
 }
@@ -111,6 +114,24 @@ impl Options {
         self
     }
 
+    /// Limits `*` to the controllers for whose kinds `is_served` is true. It gets a group and a
+    /// plural. For `ControlPlane` only.
+    #[doc(hidden)]
+    pub fn limit_to_kinds(&mut self, is_served: &dyn Fn(&str, &str) -> bool) {
+        self.unserved_kinds = needed_kinds::unserved(is_served).collect();
+    }
+
+    /// Returns a kind that the controller `name` needs, and that is not served. For `ControlPlane`
+    /// only.
+    #[doc(hidden)]
+    pub fn missing_kind(&self, name: &str) -> Option<&'static str> {
+        needed_kinds::of(name).find(|kind| self.unserved_kinds.contains(kind))
+    }
+
+    pub(crate) fn serves_pods(&self) -> bool {
+        !self.unserved_kinds.contains("pods")
+    }
+
     /// Returns whether the controller with this name, one of [`names`](crate::names), is enabled.
     pub fn is_enabled(&self, name: &str) -> bool {
         let entries = || self.controllers.iter();
@@ -119,6 +140,7 @@ impl Options {
             .any(|word| refers_to(word, name));
         let on = entries().any(|word| refers_to(word, name));
         let by_default = name != crate::local_path::CONTROLLER_NAME || self.local_storage;
+        let by_default = by_default && self.missing_kind(name).is_none();
         !off && (on || (by_default && entries().any(|e| e == "*")))
     }
 }

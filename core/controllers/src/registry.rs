@@ -95,10 +95,13 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     }),
     ("namespace-controller", |cx, runner, _| {
         let i = &cx.informers;
-        add(
-            runner,
-            NamespaceController::new(i.all(), i.all(), cx.writer()),
-        );
+        // The cache is shared, and other controllers must not mistake missing pods for none.
+        let pods = if cx.options.serves_pods() {
+            i.all()
+        } else {
+            i.optional()
+        };
+        add(runner, NamespaceController::new(i.all(), pods, cx.writer()));
     }),
     ("serviceaccount-controller", |cx, runner, _| {
         let i = &cx.informers;

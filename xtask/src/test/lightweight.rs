@@ -117,6 +117,13 @@ mod tests {
     }
 
     #[test]
+    fn features_of_a_server_without_workloads_build_no_kubelet_or_scheduler() {
+        let crates = ["luthier-kubelet", "luthier-runtime", "luthier-sched-kube"];
+        assert_eq!(built_by("cluster", &crates), crates);
+        assert_eq!(built_by("server,controllers", &crates), [""; 0]);
+    }
+
+    #[test]
     fn feature_testing_builds_nothing_for_real_containers() {
         let crates = [
             "luthier-net-linux",

@@ -12,7 +12,7 @@ use crate::{
         aggregation::FrontProxy,
         audit::{Auditor, Policy},
         authentication::{TokenWebhook, configuration, proxy::Proxies},
-        authorization::AccessWebhook,
+        authorization::{AccessWebhook, Reviewer},
     },
     terms::{self, ANONYMOUS_AUTH, OIDC_ALGORITHMS},
 };
@@ -234,7 +234,7 @@ impl Access {
                 webhook.ttls.unwrap_or((AUTHORIZED_TTL, UNAUTHORIZED_TTL));
             let remote = webhook.remote(env, dialer, "authorization-webhook")?;
             extensions.add_authorizer(Arc::new(AccessWebhook {
-                remote,
+                reviewer: Reviewer::Webhook(Box::new(remote)),
                 version: webhook.version.clone(),
                 accepted_ttl,
                 rejected_ttl,

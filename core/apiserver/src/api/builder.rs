@@ -13,6 +13,7 @@ use crate::{
         aggregation::FrontProxy,
         authentication::Authenticator,
         computed::Computed,
+        delegation::Host,
         fairness, resource_metrics,
     },
     storage::encryption::Encryptor,
@@ -79,6 +80,7 @@ pub struct Builder {
     pub(super) streams_lists: bool,
     pub(super) seats: usize,
     pub(super) access: Access,
+    pub(super) host: Option<Host>,
     pub(super) additions: Additions,
 }
 
@@ -112,6 +114,7 @@ impl Builder {
             streams_lists: true,
             seats: fairness::DEFAULT_SEATS,
             access: Access::default(),
+            host: None,
             additions: Additions::default(),
         }
     }
@@ -120,6 +123,26 @@ impl Builder {
     pub fn with_groups(mut self, keep: impl Fn(&str) -> bool) -> Self {
         self.serves_metrics &= keep(resource_metrics::GROUP);
         self.kinds = self.kinds.with_groups(keep);
+        self
+    }
+
+    /// Serves only the built-in kinds for which `keep` is true. It gets the group, which is `""` for
+    /// the core group, and the plural, such as `"secrets"`. Calls add up, also with
+    /// [`with_groups`](Self::with_groups).
+    ///
+    /// Stored objects of the other kinds stay, even if their namespace is deleted.
+    pub fn with_kinds(mut self, keep: impl Fn(&str, &str) -> bool) -> Self {
+        let has_metrics = |plural| keep(resource_metrics::GROUP, plural) && keep("", plural);
+        self.serves_metrics &= has_metrics("nodes") && has_metrics("pods");
+        self.kinds.retain(|kind| keep(&kind.group, &kind.plural));
+        self
+    }
+
+    /// Leaves authentication, authorization and namespaces to the cluster that aggregates this
+    /// server. For `ControlPlane` only.
+    #[doc(hidden)]
+    pub fn with_delegation(mut self, host: kube::Client) -> Self {
+        self.host = Some(Host::new(self.env.clone(), host));
         self
     }
 

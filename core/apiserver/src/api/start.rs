@@ -21,7 +21,9 @@ use crate::{
         admission, aggregation,
         authentication::{self, Authenticator},
         authorization::{self, Authorizer},
-        computed, fairness, resource_metrics,
+        computed,
+        delegation::{HostProxies, TRUST_MAP},
+        fairness, resource_metrics,
     },
     storage::Storage,
 };
@@ -101,9 +103,11 @@ impl Builder {
             &mut extensions,
             &authorizer,
             take(&mut self.additions.authorizers),
+            self.host.as_ref(),
         );
         let auditor = self.access.install(&env, &mut extensions, &dialer).await?;
         self.install_admission(&mut extensions, &authorizer, &dialer)?;
+        let host_proxies = self.follow_host_proxies(&mut extensions).await?;
         let proxies = self.access.proxies(self.front_proxy.as_ref())?;
         if let Some(front_proxy) = &mut self.front_proxy
             && let Some((loaded, proxy)) = proxies.as_ref().zip(self.access.proxy.take())
@@ -111,7 +115,8 @@ impl Builder {
             front_proxy.trust(&loaded.authority_pem, proxy);
         }
         let mut filters = http::Settings {
-            proxies,
+            proxies: proxies.map(Arc::new),
+            host_proxies,
             authenticator: authenticator.clone(),
             auditor: auditor.clone(),
             aggregator: aggregation::install(&mut extensions, dialer, self.front_proxy),
@@ -240,6 +245,31 @@ impl Builder {
         Ok(())
     }
 
+    /// Reads the front proxy's settings from the host, if there is one, and keeps them current.
+    async fn follow_host_proxies(
+        &mut self,
+        extensions: &mut Extensions,
+    ) -> Result<Option<Arc<HostProxies>>, BuildError> {
+        let Some(host) = self.host.clone() else {
+            return Ok(None);
+        };
+        let failed = |why: String| invalid("trust the front proxy in", TRUST_MAP, why);
+        if self.access.proxy.is_some() {
+            let why = "`with_authenticating_proxy` names another one; remove that call";
+            return Err(failed(why.into()));
+        }
+        let Some(own) = &self.front_proxy else {
+            let why = "this server's CA is unknown; call `with_front_proxy`";
+            return Err(failed(why.into()));
+        };
+
+        let loaded = HostProxies::load(host, own.cluster_pem.clone()).await;
+        let proxies = Arc::new(loaded.map_err(failed)?);
+        let followed = proxies.clone();
+        extensions.add_task(async move |_| followed.follow().await);
+        Ok(Some(proxies))
+    }
+
     fn publishable_address(&self) -> Option<SocketAddr> {
         let address = self.advertised?;
         let range = self.ranges.addresses;
@@ -299,6 +329,7 @@ impl Builder {
             denies_external_ips: self.access.denies_external_ips,
             checks_owner_references: self.access.checks_owner_references,
             hooks: take(&mut self.admission),
+            host: self.host.clone(),
             authorizer: authorizer.clone(),
             dialer: dialer.clone(),
         };

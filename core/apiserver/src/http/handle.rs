@@ -77,6 +77,18 @@ impl Peer {
         self.certificate = leaf.map(|leaf| Bytes::copy_from_slice(leaf));
     }
 
+    /// Accepts a chain that the listener's CAs reject, if it is that of the host's front proxy.
+    /// Returns the signal at which that trust ends, and with it the connection.
+    pub(super) fn accept_host_proxy(&mut self, chain: &[CertificateDer<'_>]) -> Option<Cancel> {
+        let proxies = self.router.settings.host_proxies.as_ref()?.current();
+        let holder = proxies.classify(&self.router.cx.env, chain);
+        if !matches!(holder, Holder::Proxy(_)) {
+            return None;
+        }
+        self.holder = holder;
+        Some(proxies.replaced.clone())
+    }
+
     pub(super) fn handle<B>(
         self: Arc<Self>,
         request: http::Request<B>,
@@ -224,7 +236,7 @@ impl Peer {
     /// is never anonymous.
     async fn identify_proxied(&self, head: &Parts, info: &Info) -> Result<Identity> {
         let (Router { cx, settings, .. }, headers) = (&*self.router, &head.headers);
-        if let Some(proxies) = &settings.proxies
+        if let Some(proxies) = self.router.proxies()
             && let Some(user) = proxies.identify(&cx.env, self.holder, headers)
         {
             return Ok(user);

@@ -18,7 +18,7 @@ pub(crate) use publisher::Publisher;
 
 use crate::custom::Version;
 use bytes::Bytes;
-use luthier_object::kinds::{Kind, Table};
+use luthier_object::kinds::{BUILTIN, Kind, Table};
 use ring::digest::{Context, SHA512};
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeMap, sync::Arc};
@@ -64,6 +64,21 @@ pub(crate) fn index(kinds: &Table, remote: &Remote) -> Value {
         .map(|(path, kinds)| (path.clone(), url_of(path, &hash(path, kinds, &[]))));
     let entries = local.chain(remote.index.iter().cloned());
     json!({"paths": Map::from_iter(entries.map(|(path, url)| (path, json!({"serverRelativeURL": url}))))})
+}
+
+/// Returns the index of an aggregated server, which has only the embedder's kinds. kube-apiserver
+/// merges every entry into its own index, where those of built-in kinds would compete with its own.
+pub(super) fn index_for_host(kinds: &Table) -> Value {
+    let is_own = |path: &str| match Vec::from_iter(path.split('/'))[..] {
+        ["apis", group, _] => BUILTIN.iter().all(|kind| kind.group != group),
+        _ => false,
+    };
+
+    let mut index = index(kinds, &Remote::default());
+    if let Some(paths) = index["paths"].as_object_mut() {
+        paths.retain(|path, _| is_own(path));
+    }
+    index
 }
 
 /// Returns the kinds in the document at `path`. The empty path is that of the v2 document.

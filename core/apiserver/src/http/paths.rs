@@ -9,6 +9,7 @@ use super::{
     route::{is_builtin_group, page_not_found},
 };
 use crate::{
+    offload,
     request::Request,
     response::{ApiResponse, Body, ROUTED, check_routable},
 };
@@ -122,6 +123,10 @@ async fn publish(router: &Router, request: &Request, parts: &[&str]) -> ApiRespo
         ..Default::default()
     };
     match parts {
+        ["v3"] if router.settings.host_proxies.is_some() => {
+            offload::long_stage().await;
+            return ApiResponse::text(200, openapi::index_for_host(&cx.kinds()).to_string());
+        }
         ["v2"] => remote.v2 = aggregator.openapi_v2(cx).await,
         ["v3"] => remote.index = aggregator.openapi_index(cx).await,
         _ => {}

@@ -12,6 +12,7 @@ use crate::{
         aggregation::Aggregator,
         audit::Auditor,
         authentication::{Authenticator, proxy::Proxies},
+        delegation::HostProxies,
         fairness::{self, Fairness},
     },
 };
@@ -20,7 +21,9 @@ use std::{fmt, sync::Arc};
 /// The plugins that the filters call.
 pub(crate) struct Settings {
     pub(crate) authenticator: Authenticator,
-    pub(crate) proxies: Option<Proxies>,
+    pub(crate) proxies: Option<Arc<Proxies>>,
+    /// Set in place of `proxies` in an aggregated server.
+    pub(crate) host_proxies: Option<Arc<HostProxies>>,
     pub(crate) auditor: Option<Arc<Auditor>>,
     pub(crate) aggregator: Arc<Aggregator>,
     pub(crate) fairness: Fairness,
@@ -62,8 +65,17 @@ impl Router {
         router
     }
 
-    pub(crate) fn proxies(&self) -> Option<&Proxies> {
-        self.settings.proxies.as_ref()
+    /// Returns the proxies that may name users now.
+    pub(crate) fn proxies(&self) -> Option<Arc<Proxies>> {
+        match &self.settings.host_proxies {
+            Some(host) => Some(host.current()),
+            None => self.settings.proxies.clone(),
+        }
+    }
+
+    /// Returns the CAs of the proxies, unless they can change while the server runs.
+    pub(crate) fn fixed_proxy_authority_pem(&self) -> Option<&str> {
+        Some(&self.settings.proxies.as_ref()?.authority_pem)
     }
 
     /// Starts to maintain the objects of fairness and aggregation. A failure is logged and retried.

@@ -168,6 +168,10 @@ pub(crate) async fn serve(
             match tls.verify_client(&env, chain) {
                 Ok(()) => peer.set_certificates(chain),
                 Err(error) => {
+                    if let Some(distrusted) = peer.accept_host_proxy(chain) {
+                        let stream = Box::new(stream);
+                        return Box::pin(converse_until(peer, stream, mounts, distrusted)).await;
+                    }
                     rejections.add(&env, address, chain, &error);
                     peer.holder = Holder::Unknown;
                 }
@@ -188,6 +192,23 @@ async fn shake_hands(tls: &ServerTls, stream: TcpStream) -> std::io::Result<TlsS
     let groups = begun.client_hello().named_groups().unwrap_or_default();
     let config = tls.unverifying_config_for(groups).clone();
     begun.into_stream(config).await
+}
+
+/// Serves one connection, and closes it gracefully once `end` is cancelled.
+async fn converse_until(
+    mut peer: Peer,
+    stream: Box<dyn Duplex>,
+    mounts: Arc<[Mount]>,
+    end: Cancel,
+) {
+    let closing = peer.closing.child();
+    peer.closing = closing.clone();
+    let mut conversation = std::pin::pin!(converse(peer, stream, mounts));
+    luthier_env::select! {
+        () = end.cancelled() => closing.cancel(),
+        () = conversation.as_mut() => return,
+    }
+    conversation.await;
 }
 
 /// Serves one connection. Its type is erased, so that hyper's server is compiled once.

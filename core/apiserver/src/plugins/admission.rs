@@ -58,6 +58,7 @@ pub(crate) struct Settings {
     pub(crate) denies_external_ips: bool,
     pub(crate) checks_owner_references: bool,
     pub(crate) hooks: Vec<AdmissionHook>,
+    pub(crate) host: Option<super::delegation::Host>,
     pub(crate) authorizer: Authorizer,
     pub(crate) dialer: Arc<Dialer>,
 }
@@ -66,7 +67,9 @@ pub(crate) struct Settings {
 pub(crate) fn install(extensions: &mut Extensions, settings: Settings) {
     let [mutating_hooks, validating_hooks] = hook::plugins(extensions, settings.hooks);
     let mut plugins: Vec<Arc<dyn Admission>> = vec![
-        Arc::new(namespace::Lifecycle),
+        Arc::new(namespace::Lifecycle {
+            host: settings.host,
+        }),
         Arc::new(limits::RANGER),
         Arc::new(account::Accounts {
             are_optional: settings.optional_accounts,

@@ -30,10 +30,11 @@ pub(crate) use reconcile::reconcile;
 pub(crate) use references::refers_to;
 pub use rule::Rule;
 pub(crate) use rule::path_covers;
-pub(crate) use webhook::AccessWebhook;
+pub(crate) use webhook::{AccessWebhook, Reviewer};
 
 use crate::{
     extend::{self, Attributes, Context, Extensions, Resource},
+    plugins::delegation::Host,
     request::{Identity, Info},
     storage::{Object, Observer},
 };
@@ -46,14 +47,17 @@ const MASTERS: &str = "system:masters";
 const BUILTIN_AUTHORIZERS: usize = 2;
 const RBAC: &str = "rbac.authorization.k8s.io";
 
-/// Adds the authorizers, with `first` before Node and RBAC, and serves the access reviews.
+/// Adds the authorizers, with `first` before Node and RBAC, and serves the access reviews. A `host`
+/// takes the place of Node and RBAC: its users must get nothing from this server's default roles.
 pub(crate) fn install(
     extensions: &mut Extensions,
     authorizer: &Authorizer,
     first: Vec<Arc<dyn extend::Authorizer>>,
+    host: Option<&Host>,
 ) {
     let served = extensions.catalog.kinds();
-    let roles = if served.versions(RBAC, "clusterroles").next().is_some() {
+    let is_served = |plural| served.versions(RBAC, plural).next().is_some();
+    let roles = if is_served("clusterroles") && is_served("clusterrolebindings") {
         authorizer.clone()
     } else {
         Authorizer::with_default_roles(&served)
@@ -65,7 +69,10 @@ pub(crate) fn install(
     first
         .into_iter()
         .for_each(|other| extensions.add_authorizer(other));
-    extensions.add_authorizer(Arc::new(authorizer.clone()));
+    match host {
+        Some(host) => extensions.add_authorizer(Arc::new(host.authorizer())),
+        None => extensions.add_authorizer(Arc::new(authorizer.clone())),
+    }
     extensions.add_observer(Arc::new(authorizer.clone()));
     for plural in [
         "subjectaccessreviews",

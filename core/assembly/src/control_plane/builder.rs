@@ -3,6 +3,8 @@
 use super::ControlPlane;
 #[cfg(feature = "operator")]
 use super::components::Components;
+#[cfg(feature = "controllers")]
+use super::own_kinds::{self, Scope};
 use crate::{Error, ErrorKind, compaction::memory_store};
 use kube::Resource;
 use luthier_apiserver::{AdmissionHook, AdmissionRequest, ApiServer, Denial};
@@ -56,6 +58,8 @@ pub struct Builder {
     pub(crate) components: Components,
     #[cfg(feature = "server")]
     pub(crate) server: crate::server::Options,
+    #[cfg(feature = "controllers")]
+    pub(super) scope: Scope,
     /// The first invalid or conflicting call.
     pub(super) problem: Option<Error>,
     /// Whether a call that would replace a value is a conflict.
@@ -86,6 +90,8 @@ impl Builder {
             components: Components::default(),
             #[cfg(feature = "server")]
             server: crate::server::Options::default(),
+            #[cfg(feature = "controllers")]
+            scope: Scope::default(),
             problem: None,
             is_strict: false,
         }
@@ -228,7 +234,10 @@ impl Builder {
             return Err(problem);
         }
         #[cfg(feature = "controllers")]
-        self.components.prepare_controllers()?;
+        {
+            self.apply_scope()?;
+            self.components.prepare_controllers()?;
+        }
         #[cfg(feature = "server")]
         if self.server.is_used() {
             return Box::pin(super::start::start(self)).await;
@@ -243,6 +252,15 @@ impl Builder {
         self.launch(api, Cancel::new()).await
     }
 
+    /// Returns whether the control plane serves pods, nodes and Services, as it does by default.
+    #[cfg(feature = "server")]
+    pub(super) fn has_workloads(&self) -> bool {
+        #[cfg(feature = "controllers")]
+        return self.scope == Scope::Cluster;
+        #[cfg(not(feature = "controllers"))]
+        true
+    }
+
     /// Applies what the components need, and then the calls of `with_api`.
     pub(crate) fn configure_api(
         &mut self,
@@ -253,12 +271,18 @@ impl Builder {
         let api = self.components.configure_api(&self.env, api);
         #[cfg(not(feature = "controllers"))]
         let api = api.with_optional_service_accounts(true);
+        #[cfg(feature = "controllers")]
+        let api = match self.scope {
+            Scope::Cluster => api,
+            _ => api.with_kinds(own_kinds::is_kept),
+        };
         self.configure.drain(..).fold(api, |api, apply| apply(api))
     }
 
     /// Starts the API server, and the components, which run until `stop` is cancelled.
+    #[cfg_attr(not(feature = "operator"), allow(unused_mut))]
     pub(crate) async fn launch(
-        self,
+        mut self,
         api: luthier_apiserver::Builder,
         stop: Cancel,
     ) -> Result<ControlPlane, Error> {
@@ -283,6 +307,10 @@ impl Builder {
             super::components::check_leases(&api).await?;
         }
         #[cfg(feature = "operator")]
+        self.components.limit_to_kinds(&api);
+        #[cfg(feature = "controllers")]
+        self.check_scope(&api)?;
+        #[cfg(feature = "operator")]
         let (informers, tasks) =
             (self.components).start(&self.env, &api, self.authority, &metrics, &recorder, &stop);
         #[cfg(not(feature = "operator"))]
@@ -293,6 +321,8 @@ impl Builder {
             #[cfg(feature = "operator")]
             informers,
             metrics,
+            #[cfg(all(feature = "controllers", any(feature = "kubelet", feature = "server")))]
+            scope: self.scope,
             stop,
             tasks,
             #[cfg(feature = "server")]

@@ -37,6 +37,38 @@ const LOOPS: &str = "luthier-loops";
 #[cfg(feature = "server")]
 const LOAD_BALANCERS: &str = "luthier-load-balancers";
 
+/// The groups and plurals of the caches for which the scheduler waits.
+#[cfg(feature = "scheduler")]
+const SCHEDULER_KINDS: &[(&str, &str)] = &[
+    ("", "namespaces"),
+    ("", "nodes"),
+    ("", "persistentvolumeclaims"),
+    ("", "persistentvolumes"),
+    ("", "pods"),
+    ("", "replicationcontrollers"),
+    ("", "services"),
+    ("apps", "replicasets"),
+    ("apps", "statefulsets"),
+    ("policy", "poddisruptionbudgets"),
+    ("storage.k8s.io", "csidrivers"),
+    ("storage.k8s.io", "csinodes"),
+    ("storage.k8s.io", "csistoragecapacities"),
+    ("storage.k8s.io", "storageclasses"),
+    ("storage.k8s.io", "volumeattachments"),
+];
+
+/// The same for the loop of the LoadBalancer Services.
+#[cfg(feature = "server")]
+const LOAD_BALANCER_KINDS: &[(&str, &str)] = &[
+    ("", "nodes"),
+    ("", "services"),
+    ("discovery.k8s.io", "endpointslices"),
+];
+
+/// The default duration of the Leases.
+#[cfg(any(feature = "controllers", feature = "server"))]
+pub(super) const LEASE_DURATION: Duration = Duration::from_secs(15);
+
 pub(crate) type AddLoop = Box<dyn Fn(&Parts, &mut Runner) + Send + Sync>;
 
 #[derive(Default)]
@@ -51,6 +83,9 @@ pub(crate) struct Components {
     /// Adds the loop that gives LoadBalancer Services their addresses, if it runs.
     #[cfg(feature = "server")]
     pub(crate) load_balancers: Option<AddLoop>,
+    /// Whether that loop was asked for, and does not only come with the controllers.
+    #[cfg(feature = "server")]
+    pub(crate) has_cluster_network: bool,
     pub(crate) election: Option<Candidacy>,
     /// Set if the server has its own Raft store, and the default election.
     pub(crate) is_sole_server: Option<IsSoleServer>,
@@ -60,9 +95,9 @@ pub(crate) struct Components {
     /// Whether there is a data directory, which implies the election.
     pub(crate) is_durable: bool,
     /// Whether the embedder's cache of pods starts before its first use.
-    has_whole_pods: bool,
+    pub(super) has_whole_pods: bool,
     #[cfg(any(feature = "controllers", feature = "scheduler"))]
-    packing: Option<luthier_core::Packing>,
+    pub(super) packing: Option<luthier_core::Packing>,
     observers: Vec<Observer>,
 }
 
@@ -72,17 +107,21 @@ pub(crate) struct Components {
 pub(crate) struct Part<T> {
     pub(crate) given: Option<T>,
     is_disabled: bool,
+    /// Whether `given` was filled with the default.
+    is_implied: bool,
 }
 
 #[cfg(any(feature = "controllers", feature = "scheduler"))]
 impl<T: Default> Part<T> {
     /// Returns the settings, or `None` if the part is disabled.
     pub(crate) fn settings(&mut self) -> Option<&mut T> {
+        self.is_implied |= self.given.is_none();
         (!self.is_disabled).then(|| self.given.get_or_insert_default())
     }
 
     fn enable(&mut self) -> &mut Option<T> {
         self.is_disabled = false;
+        self.is_implied = false;
         &mut self.given
     }
 
@@ -307,6 +346,28 @@ impl Components {
         let checked = self.controllers.given.as_ref().map(Options::validate);
         let checked = checked.unwrap_or(Ok(()));
         checked.map_err(|e| crate::Error::caused(crate::ErrorKind::Config, &e))
+    }
+
+    /// Leaves out the loops that run by default, and whose kinds `api` does not serve.
+    #[allow(unused_variables, reason = "only some features have such loops")]
+    pub(super) fn limit_to_kinds(&mut self, api: &ApiServer) {
+        let kinds = api.server().kinds();
+        let is_served = |group: &str, plural: &str| kinds.versions(group, plural).next().is_some();
+        let has_all =
+            |kinds: &[(&str, &str)]| kinds.iter().all(|(group, plural)| is_served(group, plural));
+
+        #[cfg(feature = "controllers")]
+        if let Some(options) = self.controllers.settings() {
+            options.limit_to_kinds(&is_served);
+        }
+        #[cfg(feature = "scheduler")]
+        if self.scheduler.is_implied && !has_all(SCHEDULER_KINDS) {
+            self.scheduler.disable();
+        }
+        #[cfg(feature = "server")]
+        if !self.has_cluster_network && !has_all(LOAD_BALANCER_KINDS) {
+            self.load_balancers = None;
+        }
     }
 
     #[cfg_attr(not(feature = "scheduler"), allow(unused_variables, unused_mut))]

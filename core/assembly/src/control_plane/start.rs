@@ -1,6 +1,6 @@
 //! Starting a server: the store and the keys first, then the API, then the ports, and the vote last.
 
-use super::{builder::StoreWrappers, checks, joining};
+use super::{builder::StoreWrappers, checks, components::LEASE_DURATION, joining};
 use crate::{
     Builder, ClusterGuard, ControlPlane, DataDir, DataDirSource, Error, ErrorKind,
     cluster_network::MESH_PORT,
@@ -40,9 +40,6 @@ use luthier_net_kube::LoadBalancers;
 use luthier_pki::{self as pki, CertificateTemplate, PkiDir, TokenKey};
 use luthier_store::Store;
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
-
-/// Duration of the leader-election Leases.
-const LEASE_DURATION: Duration = Duration::from_secs(15);
 
 /// The time for which concurrent writes gather. It saves more CPU time than the latency costs.
 const GROUP_COMMIT_DELAY: Duration = Duration::from_millis(1);
@@ -226,6 +223,9 @@ impl Starting {
         self.configure_components(&mut builder, &state);
         self.add_load_balancers(&mut builder, &state, address)?;
         self.watch_vitals(&mut builder, &mut state).await;
+        // The address is published for pods, in the Service `kubernetes`.
+        let has_workloads = builder.has_workloads();
+        let advertised = advertised.filter(|_| has_workloads);
         let api = builder.configure_api(self.api(&state, advertised)?);
         check_ranges(&api, &state.settings)?;
         #[cfg(feature = "console")]
@@ -259,7 +259,9 @@ impl Starting {
         let publisher = cluster
             .api()
             .client(super::components::account("luthier-store-publisher"));
-        store_sockets::follow(&self.env, &self.resources, &state.choice, publisher);
+        if has_workloads {
+            store_sockets::follow(&self.env, &self.resources, &state.choice, publisher);
+        }
         let mut certificate = None;
         if let Some((listeners, identity)) = https {
             let proxies = cluster.api().proxy_authority_pem();
@@ -288,7 +290,7 @@ impl Starting {
         }
         let kubeconfig = written.as_ref().map(|all| all.text.clone());
         let kubeconfig_path = written.as_ref().and_then(|all| all.files.last().cloned());
-        if let Err(error) = bindings::apply(setup_client(cluster.api())).await {
+        if has_workloads && let Err(error) = bindings::apply(setup_client(cluster.api())).await {
             warn!("cannot update the permissions of nodes: {error}");
             let retrying = bindings::retry(self.env.clone(), setup_client(cluster.api()));
             self.resources.spawn(&self.env, "permissions", retrying);
@@ -540,7 +542,7 @@ impl Starting {
     ) -> Result<(), Error> {
         let settings = &state.settings;
         let is_candidate = self.options.network.is_some() || builder.components.has_controllers();
-        if !is_candidate {
+        if !is_candidate || !builder.has_workloads() {
             return Ok(());
         }
         let (pool, is_disabled) = (settings.network.pool()?, settings.network.no_load_balancers);
@@ -563,6 +565,7 @@ impl Starting {
         );
         // A test's cluster has no network settings, and its Ingresses are not meant to be served.
         let reports_unserved = self.options.network.is_some();
+        builder.components.has_cluster_network = self.options.network.is_some();
         builder.components.load_balancers = Some(Box::new(move |parts, runner| {
             let assigner = LoadBalancers::new(parts).with_pool(pool.clone());
             let mut assigner = assigner.with_reserved_ports(ports.clone());

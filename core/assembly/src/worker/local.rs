@@ -12,7 +12,7 @@ use crate::{
     terms::{DATA_DIR, LISTEN_ADDRESS, NODE_ADDRESS},
 };
 use luthier_apiserver::{ApiServer, Identity};
-use luthier_env::{Env, Impact, error_chain, message};
+use luthier_env::{Env, Impact, Message, error_chain, message};
 use luthier_pki::{CertificateTemplate, RenewalTimer};
 use std::net::{IpAddr, SocketAddr};
 
@@ -36,6 +36,10 @@ impl ControlPlane {
     /// ```
     pub fn local_worker(&self, name: impl Into<String>) -> Builder {
         let name = name.into();
+        if let Err(conflict) = self.require_workloads("local_worker") {
+            let builder = Worker::builder(self.env().clone());
+            return builder.in_process(Err(Message::from_error(&conflict)));
+        }
         self.keep_role_label(name.clone());
         let local = self.served().map(|served| Local {
             api: self.api().clone(),

@@ -25,6 +25,7 @@ mod history;
 mod identities;
 mod joining;
 mod orchestrator;
+mod own_kinds;
 mod scale;
 mod server;
 mod test_cluster;

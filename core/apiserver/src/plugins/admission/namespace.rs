@@ -5,12 +5,13 @@
 use super::{forbidden, is_core, is_create, is_to};
 use crate::{
     extend::{Admission, Context, Reinvocation, Review},
-    plugins::access::lookup,
+    plugins::{access::lookup, delegation::Host},
     request::{Operation, Write},
     storage::Object,
 };
 use luthier_macros::async_impl;
 use luthier_object::{
+    kinds::BUILTIN,
     status::{Cause, Result, Status},
     tree::Tree,
 };
@@ -18,7 +19,24 @@ use std::sync::Arc;
 
 const IMMORTAL: [&str; 3] = ["default", "kube-public", "kube-system"];
 
-pub(super) struct Lifecycle;
+pub(super) struct Lifecycle {
+    /// The cluster that has the namespaces of the embedder's kinds, if it is not this server.
+    pub(super) host: Option<Host>,
+}
+
+impl Lifecycle {
+    /// Returns whether a write creates an object in a namespace that is being deleted.
+    async fn is_too_late(&self, cx: &Context, review: &Review<'_>) -> Result<bool> {
+        let kind = review.kind;
+        if let Some(host) = &self.host
+            && BUILTIN.versions(&kind.group, &kind.plural).next().is_none()
+        {
+            return Ok(is_create(review) && host.is_terminating(review.namespace).await?);
+        }
+        let namespace = namespace_of(cx, review).await?;
+        Ok(is_create(review) && namespace.field("status.phase") == "Terminating")
+    }
+}
 
 #[async_impl]
 impl Admission for Lifecycle {
@@ -57,8 +75,7 @@ impl Admission for Lifecycle {
         if review.operation == Operation::Delete {
             return Err(forbidden(review, None, "this namespace may not be deleted"));
         }
-        let namespace = namespace_of(cx, review).await?;
-        if !is_create(review) || namespace.field("status.phase") != "Terminating" {
+        if !self.is_too_late(cx, review).await? {
             return Ok(());
         }
         let name = review.namespace;

@@ -109,7 +109,9 @@ impl FrontProxy {
             lists.extend(proxy.into_flags());
         }
 
-        if cx.catalog.get(MAPS.0, MAPS.1, MAPS.2).is_some() {
+        // Without Services no server can be aggregated, and the CAs of each start would pile up.
+        let is_served = |plural| cx.catalog.get("", "v1", plural).is_some();
+        if is_served(MAPS.2) && is_served("services") {
             let watched = vec![("/configmaps", Scope::Object(key_of(NAMESPACE, NAME).into()))];
             maintain(
                 cx,

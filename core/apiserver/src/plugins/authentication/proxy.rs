@@ -9,7 +9,7 @@ use crate::{
     request::{Identity, decode},
 };
 use http::{HeaderMap, HeaderName, HeaderValue};
-use luthier_env::Env;
+use luthier_env::{Cancel, Env};
 use luthier_pki::{Roots, Subject, Validity};
 use rustls::pki_types::CertificateDer;
 use std::path::PathBuf;
@@ -92,6 +92,8 @@ pub(crate) struct Proxies {
     pub(crate) authority_pem: String,
     of_proxies: Roots,
     of_users: Roots,
+    /// Cancelled once other settings have taken the place of these.
+    pub(crate) replaced: Cancel,
 }
 
 /// The role of a connection's client certificate.
@@ -133,8 +135,7 @@ impl Proxies {
         Ok(settings)
     }
 
-    /// Reads the proxy's CA. It may be that of the users only if the allowed names tell the two
-    /// apart, and if it `is_external`, so that no signer of the cluster can issue such a name.
+    /// Reads the proxy's CA from its file.
     pub(crate) fn load(
         settings: &AuthenticatingProxy,
         cluster_pem: &str,
@@ -142,6 +143,18 @@ impl Proxies {
     ) -> Result<Self, String> {
         let settings = Self::normalized(settings)?;
         let authority_pem = file::read_named(&settings.ca_file)?;
+        Self::new(&settings, authority_pem, cluster_pem, is_external)
+    }
+
+    /// Trusts the proxy's CA. It may be that of the users only if the allowed names tell the two
+    /// apart, and if it `is_external`, so that no signer of the cluster can issue such a name.
+    pub(crate) fn new(
+        settings: &AuthenticatingProxy,
+        authority_pem: String,
+        cluster_pem: &str,
+        is_external: bool,
+    ) -> Result<Self, String> {
+        let settings = Self::normalized(settings)?;
         let of_proxies = read_bundle(authority_pem.as_bytes())?;
         let of_users = read_bundle(cluster_pem.as_bytes())?;
         let may_share = is_external && !settings.names.is_empty();
@@ -153,7 +166,14 @@ impl Proxies {
             authority_pem,
             of_proxies,
             of_users,
+            replaced: Cancel::new(),
         })
+    }
+
+    /// Returns whether `other` has the same CA, names and headers.
+    pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
+        let flags = |proxies: &Self| proxies.settings.clone().into_flags();
+        self.authority_pem == other.authority_pem && flags(self) == flags(other)
     }
 
     /// Verifies a chain again, because the handshake does not report which CA it accepted.

@@ -5,24 +5,54 @@
 use super::selectors::{FIELDS, LABELS};
 use crate::{
     extend::{Attributes, Authorizer, Context, Decision},
-    plugins::access::{Cache, Remote},
+    plugins::{
+        access::{Cache, Remote},
+        delegation::Host,
+    },
     request::Selector,
 };
 use bytes::Bytes;
 use k8s_openapi::api::authorization::v1::{SubjectAccessReview, SubjectAccessReviewStatus};
-use luthier_env::MonotonicTime;
+use luthier_env::{Check, MonotonicTime};
 use luthier_macros::async_impl;
+use luthier_object::tree::Tree;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 pub(crate) struct AccessWebhook {
-    pub(crate) remote: Remote,
+    pub(crate) reviewer: Reviewer,
     /// The version of `authorization.k8s.io` that the service reads.
     pub(crate) version: String,
     pub(crate) accepted_ttl: Duration,
     pub(crate) rejected_ttl: Duration,
     /// The decisions by review, each with the time of its call.
     pub(crate) cache: Cache<(MonotonicTime, Decision)>,
+}
+
+/// The service that decides the reviews.
+pub(crate) enum Reviewer {
+    Webhook(Box<Remote>),
+    /// The cluster that aggregates this server, and the check that reports its failures.
+    Host(Host, Check),
+}
+
+impl Reviewer {
+    /// Returns the review with its status. The error is for every user, so it names no URL.
+    async fn decide(&self, cx: &Context, review: Bytes) -> Result<Tree, &'static str> {
+        match self {
+            Self::Webhook(remote) => remote
+                .review::<SubjectAccessReview, SubjectAccessReviewStatus>(cx, review)
+                .await
+                .map(|(response, _)| response)
+                .map_err(|_| "the authorization webhook failed; see the API server's log"),
+            Self::Host(host, health) => host
+                .review(review)
+                .await
+                .inspect(|_| health.passed())
+                .inspect_err(|why| health.failed(why))
+                .map_err(|_| "the cluster's access review failed; see the aggregated server's log"),
+        }
+    }
 }
 
 #[async_impl]
@@ -50,13 +80,7 @@ impl Authorizer for AccessWebhook {
                 return Ok(decision.clone());
             }
         }
-        let call = self
-            .remote
-            .review::<SubjectAccessReview, SubjectAccessReviewStatus>(cx, review.clone());
-        // The cause names the webhook's URL, which is not for every user.
-        let Ok((response, _)) = call.await else {
-            return Err("the authorization webhook failed; see the API server's log".into());
-        };
+        let response = self.reviewer.decide(cx, review.clone()).await?;
         let is = |field| {
             response
                 .path(&["status", field])
