@@ -131,6 +131,7 @@
 //! | all CEL of a request, with compilation | 50 million | 422 |
 //! | threads for long work | half of the cores for each user | a queue, then 429 |
 //! | a discovery or OpenAPI document of an aggregated API | 5 s, 16 MiB | it is left out |
+//! | an aggregated server's request to its cluster | 10 s | 500 |
 //! | each cache of tokens, certificates and reviews | 16 MiB | the oldest are verified again |
 //! | decoded bodies of recent pods with `generateName` | 32, each 16 KiB as sent and 96 KiB decoded | the body is decoded again |
 //! | audit events not yet written | 32 MiB | events are dropped, and a health check fails |

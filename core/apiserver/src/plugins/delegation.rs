@@ -82,8 +82,9 @@ impl Host {
         let health = self
             .env
             .check("delegation", "reviewing access", Impact::Advisory);
+        let health = health.with_grace(Duration::ZERO);
         HostAuthorizer(AccessWebhook {
-            reviewer: Reviewer::Host(self.clone(), health.with_grace(Duration::ZERO)),
+            reviewer: Reviewer::Host(Box::new(self.clone()), health),
             version: "v1".into(),
             accepted_ttl: DECISION_TTL,
             rejected_ttl: DECISION_TTL,

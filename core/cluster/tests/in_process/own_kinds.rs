@@ -1,5 +1,7 @@
 //! A control plane without workloads: alone, as stateless replicas, and as a tower service.
 
+#![allow(clippy::unwrap_used, reason = "the helpers are parts of tests")]
+
 mod aggregated;
 mod replicas;
 mod service;

@@ -33,7 +33,7 @@ pub(crate) struct AccessWebhook {
 pub(crate) enum Reviewer {
     Webhook(Box<Remote>),
     /// The cluster that aggregates this server, and the check that reports its failures.
-    Host(Host, Check),
+    Host(Box<Host>, Check),
 }
 
 impl Reviewer {

@@ -7,9 +7,10 @@ use http_body_util::{BodyExt, Full};
 use kube::Api;
 use luthier::cluster::{
     ControlPlane, Env,
-    api::{Identity, extend::Credentials},
+    api::{Access, AuditLog, ClientAddress, Identity, extend::Credentials},
 };
 use luthier_sim::run;
+use std::fs;
 use tower::ServiceExt;
 
 const SITES: &str = "/apis/example.com/v1/namespaces/default/sites";
@@ -83,4 +84,26 @@ fn watch_streams_until_the_service_is_closed_and_other_requests_go_on() {
         let list = as_root(Request::get(SITES), vec![]);
         assert_eq!(service.oneshot(list).await.unwrap().status(), 200);
     });
+}
+
+#[tokio::test]
+async fn audit_log_has_the_last_request_to_the_service_and_its_address_after_a_stop() {
+    let dir = tempfile::tempdir().unwrap();
+    let policy = dir.path().join("policy.yaml");
+    let log = dir.path().join("audit.log");
+    let rules = "rules: [{ level: Metadata, users: ['system:anonymous'] }]";
+    let text = format!("apiVersion: audit.k8s.io/v1\nkind: Policy\n{rules}");
+    fs::write(&policy, text).unwrap();
+    let access = Access::default().with_audit(policy, AuditLog::new(&log));
+    let builder = own_kinds(&Env::real()).with_api(|api| api.with_access(access));
+    let server = builder.start().await.unwrap();
+
+    let request = Request::get(SITES).extension(ClientAddress([192, 0, 2, 7].into()));
+    let request = request.body(Full::<Bytes>::default()).unwrap();
+    drop(server.api().service().oneshot(request).await);
+    server.stop().await;
+
+    let events = fs::read_to_string(log).unwrap();
+    assert!(events.contains("ResponseComplete"), "{events}");
+    assert!(events.contains("192.0.2.7"), "{events}");
 }
