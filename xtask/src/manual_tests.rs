@@ -27,6 +27,7 @@ fn every_code_block_is_claimed_by_a_test() {
     let cluster_tests = read_all(&root().join("examples/cluster/tests"), "rs");
     let other_tests = [
         "core/cluster/tests/in_process/test_cluster/tutorial.rs",
+        "core/cluster/tests/system/own_api.rs",
         "core/program/tests/commands/dev.rs",
         "core/program/tests/commands/queues.rs",
         "core/program/tests/system/curl.rs",

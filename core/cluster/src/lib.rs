@@ -96,6 +96,10 @@ struct ProgramsGuide;
 #[doc = include_str!("../../../docs/sdk/controllers.md")]
 struct ControllersGuide;
 
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/own-api.md")]
+struct OwnApiGuide;
+
 /// Runs the example of the guide to webhooks as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/sdk/webhooks.md")]

@@ -1,7 +1,16 @@
-//! A Kubernetes-style API that serves only one custom resource, `Reminder`.
+//! A Kubernetes-style API for one custom resource, `Reminder`, inside an axum application.
 //!
 //! From the type [`ReminderSpec`] and one controller, it gets validation, watches, server-side
-//! apply, admission, and support in every Kubernetes client. It has no pods, nodes or namespaces.
+//! apply, admission, and support in every Kubernetes client. It has namespaces, RBAC and Secrets, and
+//! no pods or nodes. [`Users`] authenticates the service's own users, and [`serve`] is the web
+//! application. `docs/sdk/own-api.md` explains both.
+//!
+//! | route | response |
+//! |---|---|
+//! | `/` | the application's own page |
+//! | any other | the API, such as `/apis/example.luthier.dev/v1/reminders` and `/readyz` |
+//!
+//! By default the state is in the directory `own-api-data`:
 //!
 //! ```text
 //! $ cargo run -p luthier-example-own-api
@@ -9,6 +18,23 @@
 //! $ kubectl apply -f examples/own-api/tea.yaml
 //! $ kubectl get reminders --watch
 //! ```
+//!
+//! With a database, start any number of replicas, each at an address of its own:
+//!
+//! ```text
+//! $ openssl rand -out secrets.key 32
+//! $ token=$(openssl rand -hex 16)
+//! $ echo "$token ann reminder-users" > users
+//! $ cargo run -p luthier-example-own-api -- --database postgres://localhost/reminders \
+//!     --secrets-key secrets.key --users users --http 127.0.0.1:8080
+//! $ curl -H "Authorization: Bearer $token" 127.0.0.1:8080/apis/example.luthier.dev/v1/reminders
+//! ```
+
+mod users;
+mod web;
+
+pub use users::{InvalidLine, USERS_GROUP, Users};
+pub use web::serve;
 
 use kube::{CustomResource, CustomResourceExt, ResourceExt};
 use luthier::{
@@ -44,18 +70,17 @@ pub struct ReminderStatus {
     pub rung: bool,
 }
 
-/// Starts an API server with the `Reminder` resource and its controller. `builder` may have a port.
+/// Starts an API server with the `Reminder` resource, its controller, and the role of
+/// [`USERS_GROUP`]. `builder` may have a port, and a data directory or a store.
 ///
 /// # Errors
-/// If the control plane does not start, or the CustomResourceDefinition cannot be installed.
+/// If the control plane does not start, or the definition or the role cannot be installed.
 pub async fn start(
     env: &Env,
     builder: Builder,
 ) -> Result<ControlPlane, Box<dyn Error + Send + Sync>> {
     let api = builder
-        .with_api(|api| api.with_groups(|group| group == "apiextensions.k8s.io"))
-        .without_controllers()
-        .without_scheduler()
+        .without_workloads()
         .admit::<Reminder>(|request| match &request.old_object {
             Some(old) if old.status.is_some() && old.spec != request.object.spec => {
                 Err("a reminder that has rung cannot be changed".into())
@@ -66,6 +91,7 @@ pub async fn start(
         .start()
         .await?;
     install_crds(env, &api.admin(), [Reminder::crd()]).await?;
+    users::install_role(api.admin()).await?;
     Ok(api)
 }
 

@@ -1,13 +1,18 @@
-//! Tests of the reminder API in virtual time, and on a port.
+//! Tests of the reminder API in virtual time, on a port, and in the web application.
 
-use k8s_openapi::api::core::v1::Pod;
+use futures::TryStreamExt;
+use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::{
     Api, Config,
-    api::{ListParams, PostParams},
+    api::{ListParams, PostParams, WatchEvent, WatchParams},
 };
-use luthier::cluster::{ControlPlane, Env, testing};
-use luthier_example_own_api::{Reminder, ReminderSpec, start};
-use std::{error::Error, time::Duration};
+use luthier::{
+    cluster::{ControlPlane, Env, api::extend::Credentials, connect, testing},
+    env::Cancel,
+};
+use luthier_example_own_api::{Reminder, ReminderSpec, Users, serve, start};
+use std::{error::Error, pin::pin, time::Duration};
+use tokio::net::TcpListener;
 
 type TestResult = Result<(), Box<dyn Error + Send + Sync>>;
 
@@ -78,4 +83,75 @@ async fn api_on_a_port_serves_reminders_and_no_pods() -> TestResult {
     assert!(matches!(pods, Err(kube::Error::Api(status)) if status.code == 404));
     api.stop().await;
     Ok(())
+}
+
+fn status<T>(result: kube::Result<T>) -> Option<u16> {
+    match result {
+        Err(kube::Error::Api(status)) => Some(status.code),
+        _ => None,
+    }
+}
+
+#[tokio::test]
+async fn web_application_serves_each_user_by_its_role_and_ends_watches_at_shutdown() -> TestResult {
+    let env = Env::real();
+    let users: Users = "ann-token ann reminder-users\n\nbob-token bob\n".parse()?;
+    let identify = move |credentials: &Credentials| users.identify(credentials);
+    let builder = ControlPlane::builder(env.clone());
+    let server = start(
+        &env,
+        builder.with_api(|api| api.add_authenticator(identify)),
+    )
+    .await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let config = Config::new(format!("http://{}", listener.local_addr()?).parse()?);
+    let client = |token: Option<&str>| {
+        let mut config = config.clone();
+        config.auth_info.token = token.map(Into::into);
+        connect(&env, config)
+    };
+    let shutdown = Cancel::new();
+
+    let requests = async {
+        let all = ListParams::default();
+        for (token, code) in [(None, 403), (Some("wrong"), 401), (Some("bob-token"), 403)] {
+            let listed = Api::<Reminder>::all(client(token)?).list(&all).await;
+            assert_eq!(status(listed), Some(code), "{token:?}");
+        }
+        let ann = client(Some("ann-token"))?;
+        let secrets = Api::<Secret>::all(ann.clone()).list(&all).await;
+        assert_eq!(status(secrets), Some(403));
+        let page = ann.request_text(hyper::Request::get("/").body(vec![])?);
+        assert!(page.await?.starts_with("Reminders are at"));
+
+        let reminders = Api::<Reminder>::all(ann);
+        let params = WatchParams::default().disable_bookmarks();
+        let mut events = pin!(reminders.watch(&params, "0").await?);
+        let spec = ReminderSpec {
+            text: "the tea is ready".into(),
+            seconds: 3600,
+        };
+        let tea = Reminder::new("tea", spec);
+        reminders.create(&PostParams::default(), &tea).await?;
+        let event = events.try_next().await?;
+        assert!(matches!(event, Some(WatchEvent::Added(_))), "{event:?}");
+
+        shutdown.cancel();
+        let rest = events.try_collect::<Vec<_>>();
+        env.timeout(Duration::from_secs(60), rest).await??;
+        TestResult::Ok(())
+    };
+    let serving = async { Ok(serve(&server, listener, shutdown.cancelled()).await?) };
+    tokio::try_join!(serving, requests)?;
+
+    server.stop().await;
+    Ok(())
+}
+
+#[test]
+fn line_without_a_name_or_with_a_repeated_token_is_rejected() {
+    for text in ["token ann\nother", "token ann\ntoken bob"] {
+        let error = text.parse::<Users>().unwrap_err();
+        assert!(error.to_string().starts_with("line 2 "), "{error}");
+    }
 }

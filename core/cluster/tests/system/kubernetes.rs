@@ -10,7 +10,7 @@ use luthier::{
 use luthier_lab::{Daemon, require, wait};
 use std::{fs, path::Path, process::Command, time::Duration};
 
-const ETCD: &[&str] = &[
+pub(crate) const ETCD: &[&str] = &[
     "--data-dir=etcd",
     "--listen-client-urls=http://127.0.0.1:2379",
     "--advertise-client-urls=http://127.0.0.1:2379",
@@ -19,7 +19,7 @@ const ETCD: &[&str] = &[
     "--initial-cluster=default=http://127.0.0.1:2380",
 ];
 
-const API_SERVER: &[&str] = &[
+pub(crate) const API_SERVER: &[&str] = &[
     "--etcd-servers=http://127.0.0.1:2379",
     "--bind-address=127.0.0.1",
     "--secure-port=6443",
@@ -45,7 +45,7 @@ const CONTROLLER_MANAGER: &[&str] = &[
 ];
 
 /// Starts a program in `dir`, and waits until it logs `ready`. It ends with the test's thread.
-fn start(dir: &Path, program: &str, flags: &[&str], ready: &str) -> Result<Daemon> {
+pub(crate) fn start(dir: &Path, program: &str, flags: &[&str], ready: &str) -> Result<Daemon> {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL"]);
     command.arg(require::program(program).canonicalize()?);
@@ -54,7 +54,7 @@ fn start(dir: &Path, program: &str, flags: &[&str], ready: &str) -> Result<Daemo
 }
 
 /// Writes the keys of a cluster to `dir`, and returns an administrator's client.
-fn create_keys(env: &Env, dir: &Path) -> Result<Client> {
+pub(crate) fn create_keys(env: &Env, dir: &Path) -> Result<Client> {
     let authority = CertificateAuthority::create(env, "kubernetes")?;
     let ca = authority.certificate_pem();
     fs::write(dir.join("ca.pem"), ca)?;

@@ -5,6 +5,7 @@ mod containers;
 #[path = "../in_process/test_cluster/fixtures.rs"]
 mod fixtures;
 mod kubernetes;
+mod own_api;
 mod sandbox;
 #[path = "../in_process/test_cluster/kit/scenarios.rs"]
 mod scenarios;
