@@ -1,7 +1,7 @@
 use crate::{
     ApplyResult, Command, Error, ErrorKind, Lease, LeaseId, Leases, Quota, RangeRequest,
-    RangeResponse, Result, Revision, StateMachine, Store, StoreStatus, Txn, TxnResponse,
-    WatchRequest, WatchStream, expiry::LeaseExpiry, state::lease_not_found,
+    RangeResponse, Result, Revision, SkippedRevisions, StateMachine, Store, StoreStatus, Txn,
+    TxnResponse, WatchRequest, WatchStream, expiry::LeaseExpiry, state::lease_not_found,
 };
 use async_trait::async_trait;
 use luthier_env::{Env, MonotonicTime, Rng, Task, lock};
@@ -469,6 +469,10 @@ impl<S: Sequencer> Store for LocalStore<S> {
 
     fn is_durable(&self) -> bool {
         self.0.sequencer.is_durable()
+    }
+
+    fn skipped_revisions(&self) -> SkippedRevisions {
+        self.0.machine.read(|state| state.skipped_revisions())
     }
 
     fn leases(&self) -> Option<&dyn Leases> {

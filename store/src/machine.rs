@@ -4,7 +4,7 @@ use crate::{
     watchers::Watchers,
 };
 use futures::Stream;
-use luthier_env::Env;
+use luthier_env::{Env, WallTime};
 use std::{
     collections::VecDeque,
     fmt,
@@ -237,6 +237,16 @@ impl StateMachine {
         former
     }
 
+    /// Calls [`State::skip_as_precaution`]. A watch after one of the skipped revisions fails with
+    /// [`Compacted`](ErrorKind::Compacted), and all others continue.
+    pub fn skip_as_precaution(&self, now: WallTime, random: u64) {
+        let mut core = self.lock();
+        core.state.skip_as_precaution(now, random);
+        let wake = core.watchers.take_wakers();
+        drop(core);
+        wake.into_iter().for_each(Waker::wake);
+    }
+
     /// Ends the current watches with the error `cause`. Later ones are not affected.
     #[doc(hidden)]
     pub fn interrupt(&self, cause: Error) {
@@ -350,6 +360,11 @@ impl Watch {
             && *count > self.interruptions
         {
             return Err(cause.clone());
+        }
+        // A watch after a future revision, which the store has skipped since.
+        if let Some(gap) = self.request.after.and_then(|at| core.state.gap_at(at)) {
+            let e = Error::new(ErrorKind::Compacted { oldest: gap.end }, "watch");
+            return Err(e.with_key(self.request.keys.start()));
         }
         let caught_up = match (core.watchers.cursor_of(self.id), &core.closed) {
             (Some(from), _) => self.copy(&mut core, from)?,

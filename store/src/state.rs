@@ -5,7 +5,7 @@ mod unused_revision;
 
 use crate::{
     Compare, CompareTarget, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Op, OpResponse,
-    Put, Result, Revision, StoreStatus, Txn, TxnResponse,
+    Put, Result, Revision, SkippedRevisions, StoreStatus, Txn, TxnResponse,
     history::Change,
     record::{Meta, OVERHEAD_BYTES, Record},
     versions::Versions,
@@ -55,6 +55,8 @@ pub struct State {
     pub(crate) no_space: bool,
     /// The gaps that end after the compacted revision, in order.
     pub(crate) gaps: Vec<Gap>,
+    /// The gaps that were opened as a precaution, which outlast compactions.
+    pub(crate) skipped: SkippedRevisions,
 }
 
 /// The replicated state of a lease, which does not depend on a clock.
@@ -140,6 +142,7 @@ impl State {
             leased: OrdSet::new(),
             no_space: false,
             gaps: Vec::new(),
+            skipped: SkippedRevisions::default(),
         }
     }
 

@@ -1,6 +1,6 @@
 use crate::{
     Error, ErrorKind, Leases, Membership, Quota, RangeRequest, RangeResponse, Result, Revision,
-    Txn, TxnResponse, WatchRequest, WatchStream, status::StoreStatus,
+    SkippedRevisions, Txn, TxnResponse, WatchRequest, WatchStream, status::StoreStatus,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -99,6 +99,11 @@ pub trait Store: Debug + Send + Sync + 'static {
     fn is_durable(&self) -> bool {
         false
     }
+    /// Returns the revisions that the store has left out as a precaution, up to the newest one
+    /// that it has served. A server takes any other long jump of the revision for a restore.
+    fn skipped_revisions(&self) -> SkippedRevisions {
+        SkippedRevisions::default()
+    }
 }
 
 /// The optional API of a store for taking a full backup.
@@ -143,6 +148,7 @@ macro_rules! forward { ($($pointer:ty),*) => { $(
         fn backup(&self) -> Option<&dyn Backup> { (**self).backup() }
         fn is_volatile(&self) -> bool { (**self).is_volatile() }
         fn is_durable(&self) -> bool { (**self).is_durable() }
+        fn skipped_revisions(&self) -> SkippedRevisions { (**self).skipped_revisions() }
     }
 )* } }
 forward!(Arc<S>, Box<S>);

@@ -1,8 +1,8 @@
 //! [`StoreWrapper`], which changes some operations of a store and passes on the rest.
 
 use crate::{
-    Backup, Error, Leases, Membership, Quota, RangeRequest, RangeResponse, Result, Revision, Store,
-    StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
+    Backup, Error, Leases, Membership, Quota, RangeRequest, RangeResponse, Result, Revision,
+    SkippedRevisions, Store, StoreStatus, Txn, TxnResponse, WatchRequest, WatchStream,
 };
 use async_trait::async_trait;
 use std::fmt::Debug;
@@ -113,6 +113,11 @@ pub trait StoreWrapper: Debug + Send + Sync + 'static {
     fn is_durable(&self) -> bool {
         self.inner().is_durable()
     }
+
+    /// See [`Store::skipped_revisions`].
+    fn skipped_revisions(&self) -> SkippedRevisions {
+        self.inner().skipped_revisions()
+    }
 }
 
 /// The [`Store`] of a [`StoreWrapper`].
@@ -159,6 +164,9 @@ impl<W: StoreWrapper> Store for WrappedStore<W> {
     }
     fn is_durable(&self) -> bool {
         self.0.is_durable()
+    }
+    fn skipped_revisions(&self) -> SkippedRevisions {
+        self.0.skipped_revisions()
     }
 }
 

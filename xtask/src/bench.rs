@@ -50,6 +50,18 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         && let Some((_, package, example)) = STANDALONE.iter().find(|(name, ..)| name == first)
     {
         let mut run = cargo(&["run", "--release", "--package", package]);
+        if first == "store" {
+            let peers = [
+                "/usr/lib/postgresql/15/bin/psql",
+                "busybox",
+                "etcd-3.5",
+                "pip3",
+                "postgresql-15",
+                "xmllint",
+            ];
+            tools::Plan::announce(&peers).install();
+            run.env("LUTHIER_TOOLS", luthier_lab::tools_dir());
+        }
         return succeed(run.args(["--example", example, "--"]).args(rest));
     }
 

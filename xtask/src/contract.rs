@@ -21,6 +21,7 @@ const PACKAGES: &[&str] = &[
     "luthier-store",
     "luthier-store-raft",
     "luthier-store-etcd",
+    "luthier-store-postgres",
     "luthier-sched",
     "luthier-runtime",
     "luthier-runtime-oci",

@@ -55,8 +55,13 @@ const DEBIAN_SERVERS: &[(&str, &[&str])] = &[
 ];
 
 /// Debian packages that are unpacked whole, each into a directory of its name, because installing
-/// one could start a server or change the machine's firewall.
-const DEBIAN_TREES: &[&str] = &["postgresql-15", "ufw"];
+/// one could start a server or change the machine's firewall. Further names are libraries that go
+/// into the same directory.
+const DEBIAN_TREES: &[&str] = &[
+    "pgbouncer libc-ares2 libevent-2.1-7",
+    "postgresql-15",
+    "ufw",
+];
 
 /// conda-forge packages, each with its programs and the names under which tests look for them.
 /// Paths are relative to the package's `bin`, and a directory of programs is linked as a whole.
@@ -142,7 +147,7 @@ impl Download {
     fn programs(&self) -> Vec<&'static str> {
         match self {
             Self::Server(_, programs) => programs.to_vec(),
-            Self::Tree(package) => vec![package],
+            Self::Tree(packages) => vec![tree_name(packages)],
             Self::Conda(_, programs) => programs.iter().map(|(_, name)| *name).collect(),
             Self::Etcd(etcd) => etcd.programs.iter().map(|(_, name)| *name).collect(),
         }
@@ -292,8 +297,12 @@ fn debian_server(package: &str, programs: &[&str], into: &Path) -> Result<(), St
     })
 }
 
+fn tree_name(packages: &str) -> &str {
+    packages.split_once(' ').map_or(packages, |(name, _)| name)
+}
+
 fn debian_tree(package: &str, into: &Path) -> Result<(), String> {
-    let tree = into.join(package);
+    let tree = into.join(tree_name(package));
     in_temp_dir(into, |dir| {
         unpack(package, dir, "tree")?;
         move_file(&dir.join("tree"), &tree)

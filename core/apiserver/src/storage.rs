@@ -109,6 +109,16 @@ impl Storage {
         fresh_at.is_some_and(|at| self.env.now() < at + age)
     }
 
+    pub(crate) fn skipped_revisions(&self) -> luthier_store::SkippedRevisions {
+        self.store.skipped_revisions()
+    }
+
+    /// Returns whether `revision` can only be one of a state that the store has lost.
+    pub(crate) fn has_skipped(&self, revision: u64) -> bool {
+        let revision = luthier_store::Revision(revision);
+        self.skipped_revisions().contains(revision)
+    }
+
     /// Returns a view at `revision` or later.
     ///
     /// # Errors

@@ -127,7 +127,6 @@ impl ControlPlane {
     /// Rejects the method `call` unless the control plane serves workloads.
     #[cfg(any(feature = "kubelet", feature = "server"))]
     #[cfg_attr(not(feature = "controllers"), allow(unused_variables))]
-    #[cfg_attr(not(feature = "kubelet"), allow(dead_code))]
     pub(crate) fn require_workloads(&self, call: &str) -> Result<(), Error> {
         #[cfg(feature = "controllers")]
         if self.scope != own_kinds::Scope::Cluster {

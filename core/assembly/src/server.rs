@@ -63,6 +63,7 @@ pub(crate) mod options;
 pub(crate) mod peers;
 #[cfg(feature = "rootless")]
 pub(crate) mod pod_dialer;
+pub(crate) mod postgres;
 pub(crate) mod private_file;
 pub(crate) mod renewal;
 pub(crate) mod reports;

@@ -201,8 +201,9 @@ pub(crate) struct Clustering {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Datastore {
-    /// Store the state in an external etcd at these endpoints (https://host:port), comma-separated.
-    /// Saved in the data directory
+    /// Store the state in PostgreSQL (postgres://user:password@host/database), or in an external etcd
+    /// at these endpoints (https://host:port), comma-separated. Saved in the data directory, without
+    /// a password
     #[arg(
         long,
         value_name = "URLS",
@@ -210,16 +211,16 @@ pub(crate) struct Datastore {
         conflicts_with = "quota_backend_bytes"
     )]
     pub(crate) datastore_endpoint: Vec<String>,
-    /// CA certificate used to verify the external etcd
+    /// CA certificate used to verify the datastore
     #[arg(long, value_name = "FILE", requires = "datastore_endpoint")]
     pub(crate) datastore_cafile: Option<PathBuf>,
-    /// TLS client certificate for the external etcd
+    /// TLS client certificate for the datastore
     #[arg(long, value_name = "FILE", requires = "datastore_keyfile")]
     pub(crate) datastore_certfile: Option<PathBuf>,
     /// Private key for --datastore-certfile
     #[arg(long, value_name = "FILE", requires = "datastore_certfile")]
     pub(crate) datastore_keyfile: Option<PathBuf>,
-    /// Credentials for the external etcd, as name:password. Prefer the environment variable: flags
+    /// Credentials for the datastore, as name:password. Prefer the environment variable: flags
     /// are visible in the process list
     #[arg(
         long,

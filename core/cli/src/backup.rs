@@ -195,7 +195,7 @@ fn print_kept(report: &BackupReport) -> Outcome {
 fn remark_on_gaps(report: &BackupReport) {
     if !report.has_store {
         remark(
-            "the datastore is external, and not in the backup: save it with its own tool, which for etcd is `etcdctl snapshot`",
+            "the datastore is external, and not in the backup: save it with its own tool, such as `etcdctl snapshot` or pg_dump",
         );
     }
     for what in &report.omitted {

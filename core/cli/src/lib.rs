@@ -52,6 +52,7 @@ mod node;
 mod open_files;
 mod output;
 mod own_parts;
+mod postgres;
 mod program;
 mod progress;
 mod registries;

@@ -164,6 +164,10 @@ fn each<T>(
 
 fn datastore(mut b: Builder, args: &Server) -> Outcome<Builder> {
     let flags = &args.datastore;
+    if let Some(database) = crate::postgres::of_server(flags).of_flag("datastore-endpoint")? {
+        return with_user(b.with_datastore(Datastore::Postgres(database)), args);
+    }
+
     let mut etcd = ExternalEtcd::new(&flags.datastore_endpoint);
     let client = flags
         .datastore_certfile
@@ -198,19 +202,20 @@ fn datastore(mut b: Builder, args: &Server) -> Outcome<Builder> {
     if args.store.is_some() {
         return Ok(b); // the flags for etcd have no effect
     }
-    if let Some(user) = flags
-        .datastore_user
-        .as_ref()
-        .filter(|user| !user.is_empty())
-    {
-        let invalid = "invalid value for --datastore-user: expected name:password";
-        let (name, password) = user
-            .split_once(':')
-            .ok_or(invalid)
-            .of_flag("datastore-user")?;
-        b = b.with_etcd_user(name, password);
-    }
-    Ok(b.with_etcd_compaction_interval(args.etcd_compaction_interval))
+    Ok(with_user(b, args)?.with_etcd_compaction_interval(args.etcd_compaction_interval))
+}
+
+fn with_user(b: Builder, args: &Server) -> Outcome<Builder> {
+    let user = args.datastore.datastore_user.as_ref();
+    let Some(user) = user.filter(|user| !user.is_empty()) else {
+        return Ok(b);
+    };
+    let invalid = "invalid value for --datastore-user: expected name:password";
+    let (name, password) = user
+        .split_once(':')
+        .ok_or(invalid)
+        .of_flag("datastore-user")?;
+    Ok(b.with_datastore_user(name, password))
 }
 
 fn with_token(b: Builder, args: &Clustering, data: &DataDir) -> Outcome<Builder> {

@@ -3,6 +3,7 @@
 use crate::{
     Context, Outcome, args,
     output::{outln, remark, size, timestamp},
+    postgres,
 };
 use luthier_assembly::admin::Snapshot;
 use luthier_env::Env;
@@ -11,8 +12,20 @@ use std::path::Path;
 
 pub(crate) async fn run(command: args::Snapshot) -> Outcome {
     match command {
-        args::Snapshot::Save { file, data } => {
-            Snapshot::save(&Env::real(), &data.data_dir, &file).await?;
+        args::Snapshot::Save {
+            file,
+            data,
+            datastore_endpoint,
+        } => {
+            let env = Env::real();
+            match datastore_endpoint
+                .as_deref()
+                .map(postgres::options)
+                .transpose()?
+            {
+                Some(database) => Snapshot::save_from_postgres(&env, database, &file).await?,
+                None => Snapshot::save(&env, &data.data_dir, &file).await?,
+            }
             outln!("saved the snapshot to {}", file.display())?;
             let keys = data.data_dir.join("pki");
             if keys.exists() {
@@ -41,9 +54,15 @@ pub(crate) async fn run(command: args::Snapshot) -> Outcome {
             if let Some(count) = args.bump_revision {
                 snapshot.bump_revision(count)?;
             }
+            let mut role = "is the only member of a new cluster".to_owned();
+            if let Some(url) = &args.datastore_endpoint {
+                let database = postgres::options(url)?;
+                role = format!("is the first server of the cluster in {database}");
+                snapshot = snapshot.with_postgres(database);
+            }
             let restored = snapshot.restore(&Env::real(), &args.data.data_dir).await?;
             let (dir, summary) = (args.data.data_dir.display(), summary(&restored.status));
-            outln!("{dir} is the only member of a new cluster: {summary}")?;
+            outln!("{dir} {role}: {summary}")?;
             if let Some(keys) = restored.missing_keys {
                 outln!(
                     "Before starting a server, copy the old cluster's keys to {}: it cannot start \

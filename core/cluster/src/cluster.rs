@@ -106,7 +106,7 @@
 //! | run a controller inside the control plane | [`Builder::with_loop`], [`Controller`]; this feature includes all of [`operator`](crate::operator) |
 //! | set the limits and the eviction of a node | [`WorkerBuilder::with_kubelet`], [`kubelet::KubeletOptions`] |
 //! | add a scheduler or its plugins | [`Builder::with_scheduler`], [`Profiles`] |
-//! | keep the state in etcd, or in a store of your own | [`Builder::with_datastore`], [`Builder::with_store`] |
+//! | keep the state in etcd, in PostgreSQL, or in a store of your own | [`Builder::with_datastore`], [`Builder::with_store`] |
 //! | use a runtime or a network of your own | [`WorkerBuilder::with_runtime`], [`WorkerBuilder::with_network`] |
 //! | serve only kinds of your own, alone or behind Kubernetes | [`Builder::without_workloads`], [`Builder::aggregated_by`] |
 //! | add built-in kinds, or authentication of your own | [`Builder::with_api`], [`api::extend`] |
@@ -180,6 +180,9 @@ pub use luthier_pki::JoinToken;
 #[cfg(feature = "scheduler")]
 #[doc(inline)]
 pub use luthier_sched_kube::{Plugin as SchedulerPlugin, Profiles};
+#[cfg(feature = "postgres")]
+#[doc(inline)]
+pub use luthier_store_postgres::{PostgresOptions, PostgresStore};
 #[doc(no_inline)]
 pub use {::k8s_openapi, ::kube};
 

@@ -35,7 +35,7 @@
 //! | `worker` | [`Worker`], with host programs and userspace Services |
 //! | `containers` | pull credentials, logs and probes over any runtime. `fleet` and `kubelet` have it |
 //! | `plugins`, `csi`, `devices` | for a kubelet: the registration of drivers; CSI volumes; device plugins and DRA. `worker` has all three |
-//! | `raft`, `etcd`, `journal` | stores: replicated on disk, the etcd protocol, on a database of your own |
+//! | `raft`, `etcd`, `postgres`, `journal` | stores: replicated on disk, the etcd protocol, shared through PostgreSQL, on a database of your own |
 //! | `process`, `oci`, `cri`, `docker` | runtimes: host programs; containers without a daemon; containerd and CRI-O; Docker Engine |
 //! | `rootless` | containers and a pod network for a user who is not root: [`DataDir::enter_namespaces`] |
 //! | `user-namespaces` | the namespaces alone, for an agent of a fleet: [`fleet::rootless`](crate::fleet::rootless) |
@@ -139,6 +139,8 @@ pub use luthier_sched_kube as sched_kube;
 pub use luthier_sim as sim;
 #[cfg(feature = "etcd")]
 pub use luthier_store_etcd as store_etcd;
+#[cfg(feature = "postgres")]
+pub use luthier_store_postgres as store_postgres;
 #[cfg(feature = "raft")]
 pub use luthier_store_raft as store_raft;
 #[cfg(feature = "api")]

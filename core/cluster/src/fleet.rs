@@ -160,6 +160,7 @@
 //! | run them without root | [`rootless`] | `user-namespaces` |
 //! | connect them across machines | [`network`] | `fleet-network` |
 //! | keep the state in etcd | [`ServerBuilder::with_store`], [`etcd`] | `etcd` |
+//! | keep the state in PostgreSQL | [`ServerBuilder::with_store`], [`postgres`] | `postgres` |
 //! | test a driver, or a fleet under faults | [`testing::verify`], [`testing::Simulation`] | `testing` |
 //!
 //! The [reference](luthier_orchestrator::fleet) lists a fleet's guarantees, health checks and
@@ -298,6 +299,13 @@ pub mod etcd {
     pub use luthier_pki::{Credentials, client_config};
     #[doc(inline)]
     pub use luthier_store_etcd::{ClientOptions, EtcdStore};
+}
+
+/// A store in PostgreSQL, in which servers can keep their state instead of on Raft.
+#[cfg(all(feature = "fleet", feature = "postgres"))]
+pub mod postgres {
+    #[doc(inline)]
+    pub use luthier_store_postgres::{PostgresOptions, PostgresStore};
 }
 
 /// The settings that a fleet's errors name.

@@ -118,4 +118,8 @@ impl Store for FencedStore {
     fn leases(&self) -> Option<&dyn Leases> {
         self.store.leases()
     }
+
+    fn skipped_revisions(&self) -> luthier_store::SkippedRevisions {
+        self.store.skipped_revisions()
+    }
 }

@@ -4,7 +4,7 @@ use crate::{
     AnyServerCertificate, CertificateError, Error, ErrorKind, Result, Roots,
     credentials::certified_key,
     provider,
-    verify::{RootSource, ServerVerifier},
+    verify::{RootSource, ServerVerifier, UnnamedServerVerifier},
 };
 use luthier_env::lock;
 use rustls::{
@@ -43,6 +43,11 @@ pub enum Trust {
     Any,
     /// Those issued by one of these CAs.
     Roots(Roots),
+    /// Those issued by one of these CAs, whichever server they name.
+    AnyName(Roots),
+    /// All whose key the server proves to have. The protocol inside the connection must then
+    /// authenticate the certificate, as SCRAM does by channel binding.
+    AnyKeyHolder,
 }
 
 impl Trust {
@@ -87,6 +92,8 @@ impl Trust {
             Self::Authorities(all) => Roots::from_der(all)?,
             Self::Roots(roots) => roots,
             Self::File(path) => return Ok(Arc::new(ServerVerifier(Reloading::open(path)?))),
+            Self::AnyName(roots) => return Ok(Arc::new(UnnamedServerVerifier(Some(roots)))),
+            Self::AnyKeyHolder => return Ok(Arc::new(UnnamedServerVerifier(None))),
             Self::Any => return Ok(Arc::new(AnyServerCertificate)),
         };
         Ok(Arc::new(ServerVerifier(roots)))

@@ -16,7 +16,8 @@ mod tests;
 
 pub(crate) use certificate::Certificate;
 pub(crate) use handshake::{
-    ClientPolicy, ClientVerifier, RootSource, ServerVerifier, supported_schemes,
+    ClientPolicy, ClientVerifier, RootSource, ServerVerifier, UnnamedServerVerifier,
+    supported_schemes,
 };
 
 use crate::{CertificateError, Error, ErrorKind, Result};
@@ -116,9 +117,19 @@ impl Roots {
         name: &ServerName<'_>,
         now: WallTime,
     ) -> std::result::Result<(), CertificateError> {
+        let leaf = self.verify_server_chain(leaf, intermediates, now)?;
+        hostname::check(&leaf, name)
+    }
+
+    fn verify_server_chain(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: WallTime,
+    ) -> std::result::Result<Certificate, CertificateError> {
         let leaf = Certificate::parse(leaf)?;
         chain::verify(&leaf, intermediates, &self.0, Purpose::Server, now)?;
-        hostname::check(&leaf, name)
+        Ok(leaf)
     }
 }
 

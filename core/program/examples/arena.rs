@@ -84,6 +84,7 @@ fn main() -> ExitCode {
     })
     .with_about("An orchestrator for game servers")
     .with_column("MAP", |game| game.spec.map.clone())
+    .with_postgres()
     .with_objects::<League>("leagues")
     .with_command("players", "Lists the players with their games", players)
     .with_route("POST /v1/claim", claim)

@@ -22,6 +22,8 @@ mod items;
 mod machines;
 mod manifest;
 mod output;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod program;
 mod queues;
 mod server;

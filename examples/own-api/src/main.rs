@@ -3,7 +3,7 @@
 
 use clap::Parser;
 use luthier::cluster::{
-    Builder, ControlPlane, Env, PostgresOptions, PostgresStore,
+    Builder, ControlPlane, Datastore, Env, PostgresOptions, PostgresStore,
     api::{Encryptor, extend::Credentials},
     shutdown_signal,
 };
@@ -90,7 +90,8 @@ async fn main() -> Result<()> {
 /// Returns the builder of a single server, which also has a port with TLS for its administrator.
 fn on_data_dir(env: &Env, dir: &Path) -> Builder {
     let builder = ControlPlane::builder(env.clone());
-    builder.data_dir(dir).listen("127.0.0.1:0")
+    let builder = builder.data_dir(dir).with_datastore(Datastore::Raft);
+    builder.listen("127.0.0.1:0")
 }
 
 /// Returns the builder of a replica, which keeps nothing on its own disk.

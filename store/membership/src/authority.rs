@@ -309,6 +309,10 @@ impl Authority {
             let history = History::decode(&kv.value, kv.modified.0).unwrap_or_default();
             *cached = (kv.modified, Arc::new(history));
         }
+        let skipped = self.store.skipped_revisions();
+        if *cached.1.skipped() != skipped {
+            cached.1 = Arc::new(History::clone(&cached.1).with_skipped(skipped));
+        }
         Ok((cached.1.clone(), found.revision))
     }
 }

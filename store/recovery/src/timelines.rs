@@ -3,7 +3,9 @@
 use crate::{Mismatch, Position};
 use bytes::Bytes;
 use luthier_env::Env;
-use luthier_store::{ErrorKind, KeyRange, RangeRequest, Result, Revision, Store, StoreExt};
+use luthier_store::{
+    ErrorKind, KeyRange, RangeRequest, Result, Revision, SkippedRevisions, Store, StoreExt,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::cmp::Ordering;
@@ -110,7 +112,11 @@ impl Timelines {
             .kvs
             .first()
             .and_then(|kv| History::decode(&kv.value, kv.modified.0));
-        Ok((history.unwrap_or_default(), found.revision))
+        let history = history.unwrap_or_default();
+        Ok((
+            history.with_skipped(store.skipped_revisions()),
+            found.revision,
+        ))
     }
 
     /// Checks that `store`, which holds `cluster`, has all up to the [`Position`] that a server had
@@ -181,15 +187,17 @@ impl Timelines {
 }
 
 /// The timelines since the last restore, the oldest first.
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct History {
     /// The time of that restore in milliseconds since 1970, or 0.
     restored_at: u64,
     timelines: Vec<Timeline>,
+    #[serde(skip)]
+    skipped: SkippedRevisions,
 }
 
-#[derive(Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 struct Timeline {
     id: String,
     /// The first revision. The newest timeline is stored with 0, and begins at the record's own.
@@ -200,6 +208,19 @@ impl History {
     /// Returns the time of the last restore in milliseconds since 1970, or 0.
     pub fn restored_at(&self) -> u64 {
         self.restored_at
+    }
+
+    /// Sets the store's [skipped revisions](Store::skipped_revisions), as [`Timelines::read`] does.
+    /// They do not count as a restore, and a position among them was lost.
+    #[must_use]
+    pub fn with_skipped(mut self, skipped: SkippedRevisions) -> Self {
+        self.skipped = skipped;
+        self
+    }
+
+    /// Returns the revisions that [`with_skipped`](Self::with_skipped) has set.
+    pub fn skipped(&self) -> &SkippedRevisions {
+        &self.skipped
     }
 
     /// Returns the position at `revision`, unless that precedes all timelines. The ID `cluster`
@@ -222,7 +243,7 @@ impl History {
             Ordering::Less => return false,
             Ordering::Equal => {}
         }
-        match revision.checked_sub(seen.revision) {
+        match self.revisions_since(seen, revision) {
             None => false,
             Some(MIN_BUMP_REVISIONS..) => true,
             Some(_) => match self.timeline_at(seen.revision) {
@@ -235,7 +256,7 @@ impl History {
     /// Returns whether such a store is known to have every write up to `seen`, so that a key which
     /// existed then and is missing now was deleted. After a restore it is not.
     pub fn includes(&self, seen: &Position<'_>, revision: u64) -> bool {
-        let ahead = revision.checked_sub(seen.revision);
+        let ahead = self.revisions_since(seen, revision);
         self.restored_at == seen.restored_at
             && ahead.is_some_and(|ahead| ahead < MIN_BUMP_REVISIONS)
             && self.timeline_at(seen.revision) == Some(seen.timeline)
@@ -254,6 +275,11 @@ impl History {
         let mut record = stored.ok()?.record;
         record.timelines.last_mut()?.from = revision;
         Some(record)
+    }
+
+    fn revisions_since(&self, seen: &Position<'_>, revision: u64) -> Option<u64> {
+        self.skipped
+            .distance(Revision(seen.revision), Revision(revision))
     }
 
     fn push(&mut self, id: String) {

@@ -1,8 +1,8 @@
 //! The revision at which a restored state continues.
 
 use super::State;
-use crate::Revision;
-use luthier_env::Env;
+use crate::{Revision, SkippedRevisions};
+use luthier_env::{Env, WallTime};
 use std::ops::Range;
 
 /// The readings of a clock that has been set: from 2025 to 2112, in microseconds since 1970.
@@ -55,6 +55,26 @@ impl State {
     /// ```
     pub fn continue_at_unused_revision(&mut self, env: &Env, seen: Revision) {
         let unused = self.draw_unused_revision(env, seen);
+        self.continue_after(unused);
+    }
+
+    /// Does what [`continue_at_unused_revision`](Self::continue_at_unused_revision) does, when it
+    /// is unknown whether anything was lost. Clients do not take this skip for a restore.
+    ///
+    /// The result depends only on the arguments, so all members can apply it.
+    pub fn skip_as_precaution(&mut self, now: WallTime, random: u64) {
+        let own = self.pending_gap().map_or(self.revision, |gap| gap.end);
+        let unused = Revision(unused_revision(own.0, now.0 / 1000, random));
+        self.continue_after(unused);
+        self.skipped.add(self.revision, unused);
+    }
+
+    /// Returns the revisions that [`skip_as_precaution`](Self::skip_as_precaution) has left out.
+    pub fn skipped_revisions(&self) -> SkippedRevisions {
+        self.skipped.clone()
+    }
+
+    fn continue_after(&mut self, unused: Revision) {
         if self.pending_gap().is_some() {
             self.gaps.pop();
         }
@@ -118,6 +138,20 @@ mod tests {
     fn put(state: &mut State, put: Put) -> Revision {
         state.apply(&Command::Txn(Txn::new().then(put))).unwrap();
         state.revision
+    }
+
+    #[test]
+    fn precautionary_skip_outlasts_a_compaction_and_a_snapshot() {
+        let mut state = State::new();
+        state.skip_as_precaution(WallTime(NOW * 1000), 0);
+        let newest = put(&mut state, Put::new("k", "new"));
+        state.apply(&Command::Compact(newest)).unwrap();
+
+        let loaded = State::load(state.save().map(Ok)).unwrap();
+
+        assert_eq!(newest, Revision(NOW + 1));
+        assert!(loaded.skipped_revisions().contains(Revision(2)));
+        assert_eq!(loaded.skipped_revisions(), state.skipped_revisions());
     }
 
     /// Returns a state at revision 2, whose next write gets 101.

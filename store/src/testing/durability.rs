@@ -59,10 +59,11 @@ pub(super) async fn revisions_go_on_after_a_crash(f: &dyn Fixture) -> Outcome {
     drop(s);
     let s = crash(f).await?;
     assert_eq!(s.status().await.expect("request failed").revision, before);
+    let after = s.put("k", "2").await.expect("write failed");
     assert_eq!(
-        s.put("k", "2").await.expect("write failed"),
-        before.next(),
-        "a revision was reused or skipped after the crash"
+        s.skipped_revisions().distance(before, after),
+        Some(1),
+        "a revision was reused after the crash, or skipped and not reported"
     );
     Ok(())
 }

@@ -2,7 +2,8 @@
 
 use super::{Grant, decode_error, invalid};
 use crate::{
-    BackupStream, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Result, Revision, State,
+    BackupStream, Delete, Error, ErrorKind, KeyRange, KeyValue, LeaseId, Result, Revision,
+    SkippedRevisions, State,
     history::Change,
     record::{Meta, Record},
     state::{Gap, LeaseState, compaction::tombstone},
@@ -100,6 +101,10 @@ impl State {
             start: gap.start.0,
             end: gap.end.0,
         };
+        let skip = |(start, end): &(Revision, Revision)| SavedGap {
+            start: start.0,
+            end: end.0,
+        };
         let pending_gaps = u64::from(self.pending_gap().is_some());
         Header {
             at_compaction: self.at_compaction.as_ref().map(|changes| CompactedChanges {
@@ -111,6 +116,7 @@ impl State {
             no_space: self.no_space,
             entries: self.versions.live().keys() + more.sum::<usize>() as u64 + pending_gaps,
             gaps: self.gaps.iter().map(gap).collect(),
+            skipped: self.skipped.ranges().iter().map(skip).collect(),
         }
     }
 
@@ -193,10 +199,15 @@ impl Loader {
         if header.leases.iter().any(|g| g.renewed > i64::MAX as u64) {
             return Err(invalid("lease"));
         }
-        let bounds = header.gaps.iter().flat_map(|gap| [gap.start, gap.end]);
-        if !bounds.chain([i64::MAX as u64]).is_sorted() {
-            return Err(invalid("gap"));
+        for gaps in [&header.gaps, &header.skipped] {
+            let bounds = gaps.iter().flat_map(|gap| [gap.start, gap.end]);
+            if !bounds.chain([i64::MAX as u64]).is_sorted() {
+                return Err(invalid("gap"));
+            }
         }
+        let skip = |gap: &SavedGap| (Revision(gap.start), Revision(gap.end));
+        let skips = Vec::from_iter(header.skipped.iter().map(skip));
+        self.state.skipped = SkippedRevisions::from_ranges(&skips);
         let gap = |gap: &SavedGap| Gap {
             start: Revision(gap.start),
             end: Revision(gap.end),
@@ -280,6 +291,8 @@ struct Header {
     at_compaction: Option<CompactedChanges>,
     #[prost(message, repeated, tag = "7")]
     gaps: Vec<SavedGap>,
+    #[prost(message, repeated, tag = "8")]
+    skipped: Vec<SavedGap>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -18,6 +18,7 @@ pub mod namespace;
 mod network;
 pub mod oversized;
 mod pace;
+pub mod postgres;
 mod process;
 mod registry;
 pub mod require;

@@ -81,6 +81,25 @@ pub(crate) fn kill_all_in(namespace: &Path, run_dir: &str) -> Outcome {
     Ok(())
 }
 
+/// Kills the children of a stopped process, and returns once they have ended.
+pub(crate) fn kill_children(parent: u32) {
+    let is_live_child = |pid: &i32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        status.contains(&format!("\nPPid:\t{parent}\n")) && !status.contains("\nState:\tZ")
+    };
+    let entries = fs::read_dir("/proc").expect("/proc should be readable");
+    let names = entries.flatten().map(|entry| entry.file_name());
+    let pids = names.filter_map(|name| name.to_str()?.parse().ok());
+    let children = Vec::from_iter(pids.filter(is_live_child));
+
+    for pid in &children {
+        let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL); // it may have ended
+    }
+    crate::wait::blocking("the children have ended", || {
+        !children.iter().any(is_live_child)
+    });
+}
+
 /// A server process with a log file. It is killed when dropped, and a panic prints its log.
 #[derive(Debug)]
 pub struct Daemon {

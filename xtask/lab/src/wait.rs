@@ -24,6 +24,18 @@ pub async fn until<S: Future<Output = ()>>(
     assert!(held, "timed out waiting until {what}");
 }
 
+/// Polls like [`until`] for up to a minute, and blocks the thread meanwhile.
+pub(crate) fn blocking(what: &str, mut holds: impl FnMut() -> bool) {
+    for _ in 0..6000 {
+        if holds() {
+            return;
+        }
+        #[expect(clippy::disallowed_methods, reason = "waits for another process")]
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    panic!("timed out waiting until {what}");
+}
+
 /// Polls like [`until`], but returns false where that panics.
 pub async fn holds_within<S: Future<Output = ()>>(
     limit: Duration,

@@ -11,12 +11,13 @@ const PROGRAMS: &[(&str, &str)] = &[
     (
         "luthier",
         "/usr/bin/python3 busybox docker-registry etcd-3.5 ip kube-apiserver \
-         kube-controller-manager nft",
+         kube-controller-manager kubectl nft openssl",
     ),
     ("luthier-assembly", ""),
     ("luthier-bench", "busybox ip nft"),
     ("luthier-example-fleet", "busybox docker-registry ip nft"),
     ("luthier-example-node-network", "ip nft"),
+    ("luthier-example-own-api", "helm kubectl postgresql-15"),
     (
         "luthier-example-own-cluster",
         "docker-registry ip kubectl nft",
@@ -36,7 +37,10 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("luthier-net-node", "dig ip nft"),
     ("luthier-net-wireguard", "ip nft wireguard-go"),
     ("luthier-pki", "openssl update-ca-certificates"),
-    ("luthier-program", "chromium curl ip"),
+    (
+        "luthier-program",
+        "/usr/lib/postgresql/15/bin/psql chromium curl ip postgresql-15 xmllint",
+    ),
     ("luthier-rootless", ""),
     ("luthier-runtime", ""),
     (
@@ -53,6 +57,10 @@ const PROGRAMS: &[(&str, &str)] = &[
     ),
     ("luthier-simulation", ""),
     ("luthier-store-etcd", "busybox etcd-3.4 etcd-3.5 pip3"),
+    (
+        "luthier-store-postgres",
+        "/usr/lib/postgresql/15/bin/psql pgbouncer postgresql-15 xmllint",
+    ),
 ];
 
 /// The packages whose system tests need no root.
@@ -61,6 +69,7 @@ const UNPRIVILEGED: &[&str] = &[
     "luthier-pki",
     "luthier-simulation",
     "luthier-store-etcd",
+    "luthier-store-postgres",
 ];
 
 /// The names of the packages for each step.

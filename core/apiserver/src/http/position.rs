@@ -70,7 +70,7 @@ impl Seen {
             return Err(Status::new(400, "BadRequest", message));
         };
 
-        let mismatch = record(storage, view).compare(view, &seen);
+        let mismatch = record(storage, view).compare(view, &seen, &storage.skipped_revisions());
         match mismatch {
             None => Ok(()),
             Some(Mismatch::OtherCluster) => {

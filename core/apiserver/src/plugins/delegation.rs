@@ -81,7 +81,7 @@ impl Host {
     pub(crate) fn authorizer(&self) -> impl Authorizer + use<> {
         let health = self
             .env
-            .check("delegation", "reviewing access", Impact::Advisory);
+            .check("aggregation-host", "reviewing access", Impact::Advisory);
         let health = health.with_grace(Duration::ZERO);
         HostAuthorizer(AccessWebhook {
             reviewer: Reviewer::Host(Box::new(self.clone()), health),
@@ -157,7 +157,9 @@ impl HostProxies {
         let current = read_proxies(&host, &own_authority_pem).await?;
         let subject = format!("reading the ConfigMap {TRUST_MAP}");
         Ok(Self {
-            health: host.env.check("delegation", subject, Impact::Advisory),
+            health: host
+                .env
+                .check("aggregation-host", subject, Impact::Advisory),
             host,
             own_authority_pem,
             current: Mutex::new(Arc::new(current)),

@@ -144,6 +144,9 @@ impl Call {
     async fn page(&self, pages: Pages) -> Result<List> {
         let options = self.list_options(false)?;
         let source = self.source(&options).await?;
+        if self.cx.storage.has_skipped(source.revision) {
+            return Err(self.too_old(&options));
+        }
         let Selection {
             objects,
             has_more,

@@ -45,6 +45,8 @@ pub(crate) struct Watch {
     end_at: MonotonicTime,
     /// The last revision to deliver, once the resource is replaced or removed.
     last_revision: Option<u64>,
+    /// Whether the cache has reached the revision after which the watch began.
+    has_passed_start: bool,
     is_over: bool,
 }
 
@@ -79,6 +81,7 @@ impl Call {
             bookmark_at: now + BOOKMARK_INTERVAL,
             end_at: now + Duration::from_secs(life),
             last_revision: None,
+            has_passed_start: false,
             is_over: false,
         })))
     }
@@ -88,6 +91,7 @@ impl Call {
         let resource = &self.resource.collection;
         let scope = self.scope(&options.selector);
         if !options.initial && revision > 0 {
+            self.check_not_skipped(revision)?;
             let watcher = storage.cache.watch_after(resource, scope, revision);
             let watcher = watcher.map_err(|lagged| too_old(revision, lagged))?;
             return Ok(Position {
@@ -106,6 +110,15 @@ impl Call {
             watcher,
             since: view.revision(),
         })
+    }
+
+    /// Makes a client list again that has seen a state which the store has lost.
+    fn check_not_skipped(&self, since: u64) -> Result<()> {
+        if self.cx.storage.has_skipped(since) {
+            let oldest = self.cx.storage.view().revision();
+            return Err(too_old(since, Lagged { oldest }));
+        }
+        Ok(())
     }
 
     /// Returns the last revision that this request's resource serves, if the catalog no longer has
@@ -193,6 +206,11 @@ impl Watch {
 
             let taken = watcher.take(MAX_BATCH_CHANGES);
             let (mut changes, revision) = taken.map_err(|lagged| too_old(*since, lagged))?;
+            // The watch may have begun on a server that did not know of the skip yet.
+            if !self.has_passed_start {
+                call.check_not_skipped(*since)?;
+                self.has_passed_start = revision >= *since;
+            }
             // This follows the read, so that no change under a later definition is delivered.
             if call.kind.custom && self.last_revision.is_none() {
                 self.last_revision = call.last_revision().await?;

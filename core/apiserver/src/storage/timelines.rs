@@ -19,7 +19,7 @@
 
 use super::{Object, View, store_key};
 use luthier_env::Env;
-use luthier_store::{Result, Store, StoreExt};
+use luthier_store::{Result, Revision, SkippedRevisions, Store, StoreExt};
 use luthier_store_recovery::{History, Timelines};
 use serde_json::json;
 
@@ -112,11 +112,20 @@ impl Record {
     }
 
     /// Checks that `view` includes everything up to `seen`, or replaces it by a restore.
-    pub(crate) fn compare(&self, view: &View, seen: &Position<'_>) -> Option<Mismatch> {
+    pub(crate) fn compare(
+        &self,
+        view: &View,
+        seen: &Position<'_>,
+        skipped: &SkippedRevisions,
+    ) -> Option<Mismatch> {
         if seen.cluster != cluster_id(view) {
             return Some(Mismatch::OtherCluster);
         }
-        (!self.0.continues(seen, view.revision())).then_some(Mismatch::WentBack)
+
+        // The record is shared by all requests, so the skips are taken out of the revision instead.
+        let ahead = skipped.distance(Revision(seen.revision), Revision(view.revision()));
+        let revision = ahead.map_or(0, |ahead| seen.revision + ahead);
+        (!self.0.continues(seen, revision)).then_some(Mismatch::WentBack)
     }
 }
 

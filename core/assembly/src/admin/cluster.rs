@@ -18,6 +18,7 @@ impl ControlPlane {
     /// be stored.
     #[compiled_once]
     pub async fn join_token(&self, ttl: Option<Duration>) -> Result<JoinToken, Error> {
+        self.require_workloads("join_token")?;
         let Some(served) = self.served().filter(|served| served.address.is_some()) else {
             let text = "no worker can join a control plane without a port: call `listen`";
             return Err(Error::message(ErrorKind::Config, text).with_op("create"));

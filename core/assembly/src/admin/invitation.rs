@@ -141,6 +141,7 @@ fn require_raft(dir: &Path) -> Result<(), Error> {
     let refusal = |why: Message| Error::message(ErrorKind::Member, why).with_op(OP);
     let (store, option) = match &choice {
         Choice::Etcd(etcd) => (etcd.to_string(), Message::from(DATASTORE)),
+        Choice::Postgres(database) => (database.to_string(), Message::from(DATASTORE)),
         Choice::Custom => ("an application's own store".to_owned(), "store".into()),
         Choice::Memory | Choice::Raft => {
             let why = message!(

@@ -9,6 +9,7 @@ use crate::{
     server::{
         datastore::Choice,
         identity::RESTORED_FILE,
+        postgres::ExternalPostgres,
         snapshot_file::{SnapshotFile, corrupt, file_error, list, save},
         snapshots::recorded_dir,
         store::failed,
@@ -27,6 +28,8 @@ use std::{
     io::BufReader,
     path::{Path, PathBuf},
 };
+#[cfg(feature = "postgres")]
+use {crate::server::snapshot_file, luthier_store_postgres::PostgresOptions};
 
 /// Highest revision after a bump: half of the range of etcd's signed 64-bit revisions.
 const MAX_BUMPED_REVISION: u64 = 1 << 62;
@@ -57,6 +60,8 @@ pub struct Snapshot {
     pub(super) state: State,
     /// Whether the caller has chosen the revision of the restored store.
     is_bumped: bool,
+    /// The place of the restored store, unless that is the data directory.
+    database: Option<ExternalPostgres>,
 }
 
 /// The outcome of [`Snapshot::restore`].
@@ -97,6 +102,35 @@ impl Snapshot {
         saved.map_err(|e| e.with_op("save"))
     }
 
+    /// Saves the store in a database to `file`, as [`save`](Self::save) does. It needs no server and
+    /// no data directory.
+    ///
+    /// # Errors
+    /// Fails if the database has no store or cannot be read, or the file cannot be written.
+    #[cfg(feature = "postgres")]
+    #[compiled_once(Self)]
+    pub async fn save_from_postgres(
+        env: &Env,
+        database: PostgresOptions,
+        file: impl AsRef<Path>,
+    ) -> Result<(), Error> {
+        let saved = async {
+            let state = ExternalPostgres::new(database).read(env).await?;
+            let parts = snapshot_file::parts_of(env, &state);
+            snapshot_file::write(env, parts, file.as_ref()).await
+        };
+        saved.await.map_err(|e| e.with_op("save"))
+    }
+
+    /// Makes [`restore`](Self::restore) create the store in a database that has none, instead of on
+    /// Raft. The data directory then records that database.
+    #[cfg(feature = "postgres")]
+    #[must_use]
+    pub fn with_postgres(mut self, database: PostgresOptions) -> Self {
+        self.database = Some(ExternalPostgres::new(database));
+        self
+    }
+
     /// Reads and verifies a file that [`save`](Self::save) wrote. Blocks.
     ///
     /// # Errors
@@ -113,6 +147,7 @@ impl Snapshot {
         Self {
             state,
             is_bumped: false,
+            database: None,
         }
     }
 
@@ -245,23 +280,32 @@ async fn restore(env: &Env, saved: Snapshot, data: DataDir) -> Result<Restored, 
     let status = state.status();
     let has_served = has_served(env, &data, &state);
 
-    // Restore under another name first: a server would treat a partial store as a new one.
-    let staging = data.join("store.luthier.new");
-    luthier_fstree::remove(&staging).map_err(|e| explain(&staging, &e))?;
-    let restored = RaftStore::restore(env, &staging, Options::default(), state).await;
-    restored.map_err(failed(ErrorKind::Store, "restore"))?;
+    let record = |choice: Choice| {
+        choice.record(&data)?;
+        data.expect_rival(has_served)?;
+        remove_file(&data.join(CLUSTER_ID_FILE))?; // the members get a new ID
+        remove_file(&data.join(POSITION_FILE))?;
+        if has_api_objects {
+            mark_restored(&data)?;
+        }
+        Ok::<_, Error>(())
+    };
+    if let Some(database) = saved.database {
+        database.restore(env, &state).await?;
+        record(Choice::Postgres(database))?;
+    } else {
+        // Restore under another name first: a server would treat a partial store as a new one.
+        let staging = data.join("store.luthier.new");
+        luthier_fstree::remove(&staging).map_err(|e| explain(&staging, &e))?;
+        let restored = RaftStore::restore(env, &staging, Options::default(), state).await;
+        restored.map_err(failed(ErrorKind::Store, "restore"))?;
 
-    // From here on, a restore that is interrupted leaves a directory that misses its store.
-    Choice::Raft.record(&data)?;
-    data.expect_rival(has_served)?;
-    remove_file(&data.join(CLUSTER_ID_FILE))?; // the members get a new ID
-    remove_file(&data.join(POSITION_FILE))?;
-    if has_api_objects {
-        mark_restored(&data)?;
+        // From here on, a restore that is interrupted leaves a directory that misses its store.
+        record(Choice::Raft)?;
+        #[allow(clippy::disallowed_methods, reason = "a directory, which is synced")]
+        let moved = fs::rename(&staging, &store).and_then(|()| File::open(data.path())?.sync_all());
+        moved.map_err(|e| explain(&store, &e))?;
     }
-    #[allow(clippy::disallowed_methods, reason = "a directory, which is synced")]
-    let moved = fs::rename(&staging, &store).and_then(|()| File::open(data.path())?.sync_all());
-    moved.map_err(|e| explain(&store, &e))?;
     Ok(Restored {
         status,
         missing_keys: (has_api_objects && !keys.exists()).then_some(keys),

@@ -309,7 +309,10 @@ impl Builder {
         #[cfg(feature = "operator")]
         self.components.limit_to_kinds(&api);
         #[cfg(feature = "controllers")]
-        self.check_scope(&api)?;
+        {
+            self.check_scope(&api)?;
+            self.guard_aggregated_store(&api).await?;
+        }
         #[cfg(feature = "operator")]
         let (informers, tasks) =
             (self.components).start(&self.env, &api, self.authority, &metrics, &recorder, &stop);

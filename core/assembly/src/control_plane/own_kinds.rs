@@ -25,6 +25,9 @@ const KEPT_CORE_KINDS: [&str; 5] = [
     "serviceaccounts",
 ];
 
+/// The ConfigMap in `kube-system` that marks the store of an aggregated server.
+const AGGREGATED_MARK: &str = "luthier-aggregated";
+
 impl Builder {
     /// Makes this a server of your own kinds, without pods, nodes, Services or other workloads.
     ///
@@ -165,6 +168,27 @@ impl Builder {
         }
         check_store(api)
     }
+
+    /// Marks the store of an aggregated server, and keeps a collector away from such a store. It
+    /// would not find the owners that are in the host, and delete their objects.
+    pub(super) async fn guard_aggregated_store(&self, api: &ApiServer) -> Result<(), Error> {
+        let view = api.server().view();
+        let mark = view.get("", "configmaps", "kube-system", AGGREGATED_MARK);
+        if mark.is_some() && self.components.has_controllers() {
+            let text = format!(
+                "the store is that of an aggregated server, whose objects may have owners in its \
+                 cluster: call `aggregated_by`. To let this server's collector delete those \
+                 objects, start once `without_controllers`, and delete the ConfigMap \
+                 kube-system/{AGGREGATED_MARK}"
+            );
+            return Err(Error::message(ErrorKind::Config, text));
+        }
+        #[cfg(feature = "server")]
+        if mark.is_none() && self.scope == Scope::Aggregated {
+            mark_aggregated(api).await?;
+        }
+        Ok(())
+    }
 }
 
 /// The extent of a control plane's API. Each is narrower than those before it.
@@ -187,6 +211,20 @@ impl Scope {
         };
         let text = format!("`{call}` conflicts with `{own}`: remove one of them");
         Error::message(ErrorKind::Config, text)
+    }
+}
+
+#[cfg(feature = "server")]
+async fn mark_aggregated(api: &ApiServer) -> Result<(), Error> {
+    use k8s_openapi::api::core::v1::ConfigMap;
+
+    let mut mark = ConfigMap::default();
+    mark.metadata.name = Some(AGGREGATED_MARK.to_owned());
+    let maps = kube::Api::namespaced(crate::own_client::setup_client(api), "kube-system");
+    match maps.create(&Default::default(), &mark).await {
+        Ok(_) => Ok(()),
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()), // by another replica
+        Err(error) => Err(Error::caused(ErrorKind::Request, &error)),
     }
 }
 

@@ -254,9 +254,18 @@ impl Builder {
         let user = (name.into(), password.into());
         self.requires("`with_etcd_user`", Requirement::Etcd).set(
             "`with_etcd_user`",
-            |b| &mut b.server.etcd_user,
+            |b| &mut b.server.datastore_user,
             user,
         )
+    }
+
+    /// Sets the user as which this server connects, if its store is in etcd or in PostgreSQL. It
+    /// replaces the login of a URL, and is not recorded.
+    pub fn with_datastore_user(self, name: impl Into<String>, password: impl Into<String>) -> Self {
+        const METHOD: &str = "`with_datastore_user`";
+        let user = (name.into(), password.into());
+        let builder = self.requires(METHOD, Requirement::External);
+        builder.set(METHOD, |b| &mut b.server.datastore_user, user)
     }
 
     /// Sets the interval between compactions, if the store is an external etcd. The default is

@@ -348,8 +348,8 @@ impl Starting {
         let pki_dir = data.join("pki");
         request.missing_keys = keys::missing(&pki_dir);
         let has_members = data.has_store() && peers::address(data.path()).is_some();
-        data.check_start(has_members || matches!(choice, Choice::Etcd(_)))?;
-        let is_shared = matches!(choice, Choice::Etcd(_) | Choice::Custom);
+        data.check_start(has_members || choice.is_external())?;
+        let is_shared = choice.is_external() || choice == Choice::Custom;
         request.has_peers = has_members || !join.is_empty() || is_shared;
         request.defaults = Some(crate::data_dir::RecordedDefaults::read(data.path())?);
         let keeps_keys = !options.changes.contains(&Setting::Keys);
@@ -384,12 +384,20 @@ impl Starting {
             }
             #[cfg(feature = "etcd")]
             (None, Choice::Etcd(etcd)) => {
-                Arc::new(etcd.connect(env, options.etcd_user.as_ref()).await?)
+                Arc::new(etcd.connect(env, options.datastore_user.as_ref()).await?)
             }
             #[cfg(not(feature = "etcd"))]
             (None, Choice::Etcd(etcd)) => {
                 let text = format!("this server uses {etcd}: enable the feature `etcd` of luthier");
                 return Err(Error::message(ErrorKind::Settings, text));
+            }
+            (None, Choice::Postgres(database)) => {
+                let store = database
+                    .connect(env, options.datastore_user.as_ref())
+                    .await?;
+                #[cfg(feature = "etcd")]
+                crate::server::socket::serve_shared(env, data, store.clone(), &self.resources);
+                store
             }
             (None, Choice::Memory | Choice::Custom) => Arc::new(memory_store(env)),
         };
@@ -553,9 +561,7 @@ impl Starting {
                 .into_iter()
                 .chain(self.options.peer_port),
         );
-        if let Choice::Etcd(etcd) = &state.choice {
-            ports.extend(etcd.ports());
-        }
+        ports.extend(state.choice.addresses().into_iter().map(|(_, port)| port));
         let mut ports = Vec::from_iter(ports.into_iter().map(|port| (Protocol::Tcp, port)));
         ports.extend(
             settings

@@ -1,6 +1,6 @@
 //! A server's datastore, and the choice saved in its data directory.
 
-use super::{ExternalEtcd, Options, Setting};
+use super::{ExternalEtcd, Options, Setting, postgres::ExternalPostgres};
 use crate::{
     DataDir, Error, ErrorKind,
     data_dir::{CLUSTER_ID_FILE, explain, write_atomically},
@@ -30,6 +30,17 @@ pub enum Datastore {
     /// An external etcd.
     #[cfg(feature = "etcd")]
     Etcd(ExternalEtcd),
+    /// Tables in PostgreSQL, which further servers can share. The data directory records the URL
+    /// without its password.
+    #[cfg(feature = "postgres")]
+    Postgres(luthier_store_postgres::PostgresOptions),
+}
+
+impl Datastore {
+    /// Returns whether the state outlasts the server in another program.
+    pub(crate) fn is_external(&self) -> bool {
+        !matches!(self, Self::Raft | Self::Memory)
+    }
 }
 
 /// The storage backend of a server, as it is saved.
@@ -39,6 +50,7 @@ pub(crate) enum Choice {
     Memory,
     Raft,
     Etcd(ExternalEtcd),
+    Postgres(ExternalPostgres),
     /// The embedder's own store.
     Custom,
 }
@@ -68,6 +80,10 @@ impl Choice {
             _ if has_store => Some(Self::Custom),
             #[cfg(feature = "etcd")]
             Some(Datastore::Etcd(etcd)) => Some(Self::Etcd(etcd.checked()?)),
+            #[cfg(feature = "postgres")]
+            Some(Datastore::Postgres(options)) => {
+                Some(Self::Postgres(ExternalPostgres::new(options.clone())))
+            }
             Some(Datastore::Memory) => Some(Self::Memory),
             Some(Datastore::Raft) => Some(Self::Raft),
             None => (options.join.is_some() || options.cluster_init).then_some(Self::Raft),
@@ -86,7 +102,7 @@ impl Choice {
         }
         let remove = match &requested {
             Some(Self::Custom) => REMOVE_DATASTORE.with("`with_store`"),
-            Some(Self::Etcd(_)) => REMOVE_DATASTORE.with(DATASTORE),
+            Some(Self::Etcd(_) | Self::Postgres(_)) => REMOVE_DATASTORE.with(DATASTORE),
             Some(Self::Memory) => REMOVE_DATASTORE.with(DATASTORE_MEMORY),
             _ if options.datastore.is_some() => REMOVE_DATASTORE.with(DATASTORE_RAFT),
             _ if options.join.is_some() => REMOVE_DATASTORE.with(JOIN),
@@ -103,10 +119,12 @@ impl Choice {
             ))
         };
         match (Self::recorded(data.path())?, requested) {
-            (Some(Self::Etcd(old)), None) => Ok(Self::Etcd(old)),
+            (Some(old), None) if old.is_external() => Ok(old),
             // Endpoints may change; `Remembered` and the keys verify the cluster's identity.
-            (Some(Self::Etcd(_)), Some(new @ Self::Etcd(_))) => Ok(new),
+            (Some(Self::Etcd(_)), Some(new @ Self::Etcd(_)))
+            | (Some(Self::Postgres(_)), Some(new @ Self::Postgres(_))) => Ok(new),
             (Some(Self::Etcd(old)), Some(_)) => refuse(&old.to_string()),
+            (Some(Self::Postgres(old)), Some(_)) => refuse(&old.to_string()),
             (Some(Self::Custom), Some(Self::Custom)) => Ok(Self::Custom),
             (Some(Self::Custom), _) => Err(Error::conflict(
                 Setting::Datastore,
@@ -117,7 +135,7 @@ impl Choice {
                 ),
             )),
             (Some(Self::Raft), Some(Self::Memory | Self::Etcd(_)))
-            | (Some(Self::Raft) | None, Some(Self::Custom))
+            | (Some(Self::Raft) | None, Some(Self::Postgres(_) | Self::Custom))
                 if data.has_store() =>
             {
                 refuse(&data.join("store").to_string_lossy())
@@ -137,6 +155,20 @@ impl Choice {
                 ))
             }
             (_, requested) => Ok(requested.unwrap_or(Self::Raft)),
+        }
+    }
+
+    /// Returns whether the state is in etcd or in PostgreSQL.
+    pub(crate) fn is_external(&self) -> bool {
+        matches!(self, Self::Etcd(_) | Self::Postgres(_))
+    }
+
+    /// Returns the hosts of an external datastore, and their TCP ports.
+    pub(crate) fn addresses(&self) -> Vec<(String, u16)> {
+        match self {
+            Self::Etcd(etcd) => etcd.addresses(),
+            Self::Postgres(database) => database.addresses(),
+            Self::Memory | Self::Raft | Self::Custom => Vec::new(),
         }
     }
 

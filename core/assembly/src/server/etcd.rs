@@ -1,11 +1,7 @@
 //! The connection to an external etcd.
 
 use serde::{Deserialize, Serialize};
-use std::{
-    fmt,
-    net::{SocketAddr, ToSocketAddrs},
-    path::PathBuf,
-};
+use std::{fmt, path::PathBuf};
 
 #[cfg(feature = "etcd")]
 pub(crate) mod connection;
@@ -13,7 +9,7 @@ pub(crate) mod connection;
 /// The address and the certificates of an external etcd, for `Datastore::Etcd` (feature `etcd`).
 ///
 /// They are saved in the data directory. A password is not, and so is given to the builder's
-/// `with_etcd_user` at each start.
+/// `with_datastore_user` at each start.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub struct ExternalEtcd {
     pub(crate) endpoints: Vec<String>,
@@ -52,25 +48,21 @@ impl ExternalEtcd {
         self
     }
 
-    /// Returns the addresses of the endpoints whose names resolve. Blocks.
-    pub(crate) fn sockets(&self) -> Vec<SocketAddr> {
-        let resolve = |(url, port): (&String, u16)| {
+    /// Returns the host and the TCP port of each endpoint.
+    pub(crate) fn addresses(&self) -> Vec<(String, u16)> {
+        let address = |(url, port): (&String, u16)| {
             let authority = url.trim_end_matches('/').rsplit('/').next()?;
             let host = authority
                 .strip_suffix(&format!(":{port}"))
                 .unwrap_or(authority);
-            format!("{host}:{port}").to_socket_addrs().ok()
+            Some((host.trim_matches(['[', ']']).to_owned(), port))
         };
-        self.endpoints
-            .iter()
-            .zip(self.ports())
-            .filter_map(resolve)
-            .flatten()
-            .collect()
+        let endpoints = self.endpoints.iter().zip(self.ports());
+        endpoints.filter_map(address).collect()
     }
 
     /// Returns the TCP port of each endpoint.
-    pub(crate) fn ports(&self) -> impl Iterator<Item = u16> {
+    fn ports(&self) -> impl Iterator<Item = u16> {
         self.endpoints.iter().map(|url| {
             let given = url.trim_end_matches('/').rsplit_once(':');
             let default = if url.starts_with("https:") { 443 } else { 80 };

@@ -59,7 +59,10 @@ impl Remembered {
             None => *choice == Choice::Raft && exists(CLUSTER_ID_FILE),
         };
         this.had_cluster = exists(POSITION_FILE)
-            || matches!(recorded, Some(Choice::Etcd(_) | Choice::Custom))
+            || matches!(
+                recorded,
+                Some(Choice::Etcd(_) | Choice::Postgres(_) | Choice::Custom)
+            )
             || (this.had_store && exists("kubeconfig"));
         Ok(this)
     }
@@ -220,6 +223,7 @@ impl Remembered {
         match &self.choice {
             Choice::Raft => format!("the store in {}", self.data.join("store").display()),
             Choice::Etcd(etcd) => etcd.to_string(),
+            Choice::Postgres(database) => database.to_string(),
             Choice::Memory => "a store in memory".to_owned(),
             Choice::Custom => "the program's store".to_owned(),
         }
@@ -232,6 +236,9 @@ impl Remembered {
                 "Correct {DATASTORE_ENDPOINTS}, or restore the etcd with `--bump-revision \
                  1000000000 --mark-compacted`"
             ),
+            Choice::Postgres(_) => {
+                message!("Correct {DATASTORE_ENDPOINTS}, or bring back the database's newest data")
+            }
             Choice::Custom => "Pass the store of the last run to `with_store`".into(),
         }
     }

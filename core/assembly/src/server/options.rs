@@ -38,8 +38,7 @@ pub(crate) struct Options {
     pub(crate) changes: Vec<Setting>,
     pub(crate) datastore: Option<Datastore>,
     pub(crate) quota: Option<Option<u64>>,
-    #[cfg(feature = "etcd")]
-    pub(crate) etcd_user: Option<(String, String)>,
+    pub(crate) datastore_user: Option<(String, String)>,
     #[cfg(feature = "etcd")]
     pub(crate) etcd_compaction: Option<std::time::Duration>,
     pub(crate) join: Option<String>,
@@ -64,6 +63,8 @@ pub(crate) enum Requirement {
     /// A data directory, and no other store than an external etcd.
     #[cfg(feature = "etcd")]
     Etcd,
+    /// A data directory, and no other store than etcd or PostgreSQL.
+    External,
     Join,
 }
 
@@ -118,6 +119,15 @@ impl Options {
                 "`Datastore::Etcd` requires {DATA_DIR}, which holds the keys"
             ));
         }
+        #[cfg(feature = "postgres")]
+        if matches!(self.datastore, Some(Datastore::Postgres(_))) && !data {
+            return conflict(message!(
+                "`Datastore::Postgres` requires {DATA_DIR}, which holds the keys: without one, \
+                 pass a `PostgresStore` to `with_store`"
+            ));
+        }
+        let may_be_external =
+            !has_store && self.datastore.as_ref().is_none_or(Datastore::is_external);
         let may_be_raft = !has_store && matches!(self.datastore, None | Some(Datastore::Raft));
         #[cfg(feature = "etcd")]
         let may_be_etcd = !has_store && matches!(self.datastore, None | Some(Datastore::Etcd(_)));
@@ -126,6 +136,9 @@ impl Options {
                 #[cfg(feature = "etcd")]
                 Requirement::Etcd if !data || !may_be_etcd => {
                     message!("{DATA_DIR} and `Datastore::Etcd`")
+                }
+                Requirement::External if !data || !may_be_external => {
+                    message!("{DATA_DIR} and `Datastore::Etcd` or `Datastore::Postgres`")
                 }
                 Requirement::DataDir | Requirement::Peers if !data => DATA_DIR.into(),
                 Requirement::Listen | Requirement::Peers if !listens => LISTEN_ADDRESS.into(),

@@ -12,6 +12,7 @@ use crate::{
 use futures::{StreamExt, stream};
 use luthier_env::{AtomicFile, Env, WallTime, message};
 use luthier_membership::{self as membership, write_snapshot};
+use luthier_store::{BackupStream, State};
 use luthier_store_recovery::snapshot;
 use std::{
     fs::{self, File},
@@ -51,13 +52,20 @@ pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error
         );
         return Err(Error::message(ErrorKind::Snapshot, text));
     }
-    let stopped;
-    let parts = if DataDir::is_locked(dir) {
-        socket::snapshot(env, dir).await?
-    } else {
-        stopped = check(env, dir).await?;
-        snapshot::write(env, stream::iter(stopped.state.save().map(Ok))).boxed()
+    let parts = match &choice {
+        _ if DataDir::is_locked(dir) => socket::snapshot(env, dir).await?,
+        Some(Choice::Postgres(database)) => parts_of(env, &database.read(env).await?),
+        _ => parts_of(env, &check(env, dir).await?.state),
     };
+    write(env, parts, file).await
+}
+
+pub(crate) fn parts_of(env: &Env, state: &State) -> BackupStream {
+    snapshot::write(env, stream::iter(state.save().map(Ok))).boxed()
+}
+
+/// Replaces `file` once `parts` are written, synced and verified.
+pub(crate) async fn write(env: &Env, parts: BackupStream, file: &Path) -> Result<(), Error> {
     let unwritable = |e: io::Error| file_error(file, &e);
     // Named after the snapshot, so that retention recognizes what a killed process has left.
     let partial = AtomicFile::create_unique(file).map_err(unwritable)?;

@@ -7,7 +7,7 @@ mod store;
 
 pub(crate) use secrets::{SecretsCommand, SecretsRequests};
 #[cfg(feature = "etcd")]
-pub(crate) use store::{serve, snapshot};
+pub(crate) use store::{serve, serve_shared, snapshot};
 
 use crate::{
     DataDir, Error, ErrorKind,

@@ -158,11 +158,13 @@ pub async fn check(env: &Env, dir: impl AsRef<Path>) -> Result<DataDirReport, Er
     let dir = dir.as_ref();
     let (store, record) = (dir.join("store"), dir.join(CLUSTER_ID_FILE));
     let invalid = |text: String| Err(Error::message(ErrorKind::DataDir, text).with_op(OP));
-    if let Ok(Some(Choice::Custom)) = Choice::recorded(dir) {
-        let dir = dir.display();
-        return invalid(format!(
-            "{dir} keeps its state in an application's own store"
-        ));
+    let elsewhere = match Choice::recorded(dir) {
+        Ok(Some(Choice::Custom)) => Some("an application's own store".to_owned()),
+        Ok(Some(Choice::Postgres(database))) => Some(database.to_string()),
+        _ => None,
+    };
+    if let Some(place) = elsewhere {
+        return invalid(format!("{} keeps its state in {place}", dir.display()));
     }
     if !store.join("identity").exists() && DataDir::has_own(dir, CLUSTER_ID_FILE) {
         let store = store.display();

@@ -2,7 +2,7 @@
 //!
 //! Agents learn them from the EndpointSlice of the API, which they watch anyway.
 
-use super::{datastore::Choice, etcd::ExternalEtcd, served::Resources};
+use super::{datastore::Choice, served::Resources};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::{
     Api, Client, ResourceExt,
@@ -12,22 +12,31 @@ use luthier_env::{Env, Impact};
 use luthier_net_kube::Reservations;
 use luthier_store_raft::RaftStore;
 use serde_json::json;
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{SocketAddr, ToSocketAddrs},
+    sync::Arc,
+    time::Duration,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Each poll of an external etcd resolves its names.
-const ETCD_POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// Each poll of an external datastore resolves its names.
+const EXTERNAL_POLL_INTERVAL: Duration = Duration::from_secs(15);
 const SLICE: &str = "kubernetes";
 
 enum Members {
     Raft(Arc<RaftStore>),
-    Etcd(ExternalEtcd),
+    /// The hosts and ports of an external datastore.
+    External(Vec<(String, u16)>),
 }
 
 /// Keeps the addresses of the members in `resources` and in the API, until the server stops.
 pub(crate) fn follow(env: &Env, resources: &Resources, choice: &Choice, client: Client) {
     let (members, interval) = match (choice, resources.raft.get()) {
-        (Choice::Etcd(etcd), _) => (Members::Etcd(ExternalEtcd::clone(etcd)), ETCD_POLL_INTERVAL),
+        _ if choice.is_external() => (
+            Members::External(choice.addresses()),
+            EXTERNAL_POLL_INTERVAL,
+        ),
         (_, Some(raft)) => (Members::Raft(raft.clone()), POLL_INTERVAL),
         _ => return,
     };
@@ -67,11 +76,13 @@ impl Members {
                     .flat_map(|member| member.address.parse())
                     .collect()
             }
-            Self::Etcd(etcd) => {
-                let etcd = etcd.clone();
-                env.blocking(move || etcd.sockets())
-                    .await
-                    .unwrap_or_default()
+            Self::External(hosts) => {
+                let hosts = hosts.clone();
+                let resolve = move || {
+                    let resolved = hosts.iter().flat_map(ToSocketAddrs::to_socket_addrs);
+                    resolved.flatten().collect()
+                };
+                env.blocking(resolve).await.unwrap_or_default()
             }
         }
     }
@@ -91,8 +102,8 @@ impl Members {
 
         let published = slice.annotations().get(Reservations::STORE_ANNOTATION);
         let mut wanted = BTreeSet::from_iter(sockets.iter().map(SocketAddr::to_string));
-        // Each server may have been given other members of an etcd.
-        if let (Self::Etcd(_), Some(published)) = (self, published) {
+        // Each server may have been given other hosts of the datastore.
+        if let (Self::External(_), Some(published)) = (self, published) {
             wanted.extend(published.split(',').map(str::to_owned));
         }
         let wanted = Vec::from_iter(wanted).join(",");

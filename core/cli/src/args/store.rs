@@ -190,6 +190,9 @@ pub(crate) enum Snapshot {
         file: PathBuf,
         #[command(flatten)]
         data: DataDir,
+        /// Save the store in this PostgreSQL database instead, which needs no server
+        #[arg(long, value_name = "URL")]
+        datastore_endpoint: Option<String>,
     },
     /// List the scheduled snapshots of the server on this machine, the oldest first
     #[command(visible_alias = "ls")]
@@ -220,6 +223,9 @@ pub(crate) struct Restore {
     /// [default: to an unused revision for Kubernetes objects, otherwise 0]
     #[arg(long, value_name = "N")]
     pub(crate) bump_revision: Option<u64>,
+    /// Create the store in this PostgreSQL database, and record that in the data directory
+    #[arg(long, value_name = "URL")]
+    pub(crate) datastore_endpoint: Option<String>,
 }
 
 #[derive(clap::Args, Debug)]

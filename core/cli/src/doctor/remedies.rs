@@ -129,6 +129,9 @@ pub(super) fn of_check(check: &FailedCheck) -> Problem {
         }
         "store-space" => "free some disk space, or raise --quota-backend-bytes",
         "etcd-connection" | "compaction" => "start etcd, or correct --datastore-endpoint",
+        "postgres-connection" | "postgres-checkpoint" => {
+            "start PostgreSQL, give it room on its disk, or correct --datastore-endpoint"
+        }
         "pod-record" | "cluster-position" | "dns-file" | "mesh-peers" | "snapshots" => {
             "make that directory writable, and free some space on its disk"
         }

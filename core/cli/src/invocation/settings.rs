@@ -206,7 +206,7 @@ impl<'a> Settings<'a> {
                 continue;
             }
             // The flags of k3s include tokens, and a URL may have a password.
-            let is_secret = Flag::of_k3s(&setting.name).is_some() || value.contains('@');
+            let is_secret = Flag::of_k3s(&setting.name).is_some() || value.contains(['@', '?']);
             let item = if is_secret { "a value" } else { value.as_str() };
             let text = format!("loses {item}: {source} replaces the file's list");
             self.notes.insert(setting.remark(text));
@@ -313,7 +313,9 @@ fn is_of_k3s(name: &str) -> bool {
 
 /// Splits a value at the flag's delimiter, if it has one.
 fn items(arg: &Arg, setting: &Setting) -> Vec<Setting> {
-    let Some(delimiter) = arg.get_value_delimiter() else {
+    // The commas in such a URL are between its hosts, or in its password.
+    let is_one_url = luthier_store_postgres::PostgresOptions::is_url(&setting.value);
+    let Some(delimiter) = arg.get_value_delimiter().filter(|_| !is_one_url) else {
         return vec![setting.clone()];
     };
     let items = setting.value.split(delimiter);

@@ -346,3 +346,67 @@ async fn own_durable_store_that_has_lost_its_data_is_refused() {
 
     assert_has(&start().await.unwrap_err().to_string(), "holds no cluster");
 }
+
+#[tokio::test(start_paused = true)]
+async fn precautionary_skip_is_neither_a_loss_nor_a_restore() {
+    let env = Env::simulated(1);
+    let guard = ClusterGuard::new();
+    let store = store_with(&env, State::new());
+    let client = serve(&env, &store, &guard).await;
+    let copy = store.machine().state();
+    create(&client, "a").await.unwrap();
+    let ahead = ClusterGuard::new();
+    let api = ApiServer::builder(env.clone(), store.clone()).build().await;
+    let client_ahead = ahead.client(api.unwrap().client(Identity::admin()));
+    create(&client_ahead, "b").await.unwrap();
+
+    store.machine().skip_as_precaution(env.wall(), 1);
+    store.put("other", "").await.unwrap();
+    create(&client, "c").await.unwrap();
+
+    // The copy is far past all that the client has seen, and in the same timeline.
+    let older = store_with(&env, copy);
+    older.machine().skip_as_precaution(env.wall(), 2);
+    older.put("other", "").await.unwrap();
+    let api = ApiServer::builder(env.clone(), older).build().await;
+    let client_ahead = ahead.client(api.unwrap().client(Identity::admin()));
+    assert_has(&create(&client_ahead, "d").await.unwrap_err(), "went back");
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_and_exact_list_at_a_skipped_revision_get_410() {
+    use futures::{StreamExt, TryStreamExt};
+    use kube::api::{ListParams, VersionMatch, WatchEvent};
+
+    let env = Env::simulated(1);
+    let store = store_with(&env, State::new());
+    let client = serve(&env, &store, &ClusterGuard::new()).await;
+    let maps = Api::<ConfigMap>::namespaced(client.clone(), "default");
+    let lost = (store.machine().status().revision.0 + 100).to_string();
+    let watch = async || {
+        maps.watch(&Default::default(), &lost)
+            .await
+            .unwrap()
+            .boxed()
+    };
+    let early = watch().await;
+
+    store.machine().skip_as_precaution(env.wall(), 1);
+    create(&client, "new").await.unwrap();
+
+    for mut events in [early, watch().await] {
+        let first = events.try_next().await.unwrap().unwrap();
+        assert!(
+            matches!(&first, WatchEvent::Error(status) if status.code == 410),
+            "{first:?}"
+        );
+    }
+    let exact = ListParams::default()
+        .at(&lost)
+        .matching(VersionMatch::Exact);
+    let error = maps.list(&exact).await.unwrap_err();
+    assert!(
+        matches!(&error, kube::Error::Api(status) if status.code == 410),
+        "{error}"
+    );
+}

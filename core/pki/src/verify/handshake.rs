@@ -100,6 +100,49 @@ impl<S: RootSource> ServerCertVerifier for ServerVerifier<S> {
     }
 }
 
+/// A verifier that ignores the server's name. Without roots it checks only the handshake's signature.
+#[derive(Debug)]
+pub(crate) struct UnnamedServerVerifier(pub(crate) Option<Roots>);
+
+impl ServerCertVerifier for UnnamedServerVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if let Some(roots) = &self.0 {
+            let verified = roots.verify_server_chain(leaf, intermediates, wall(now));
+            verified.map_err(CertificateError::into_local_error)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_signature(ProtocolVersion::TLSv1_2, message, leaf, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_signature(ProtocolVersion::TLSv1_3, message, leaf, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        supported_schemes()
+    }
+}
+
 /// The demands of a handshake on a client's certificate. The client always proves that it has the
 /// key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -134,6 +134,13 @@ impl<W: Spec + JsonSchema> Program<W> {
         self
     }
 
+    /// Adds the flag `--datastore-endpoint` to `server` and `dev`, which keeps the fleet in
+    /// PostgreSQL. It takes the place of [`with_store`](Self::with_store).
+    #[cfg(feature = "postgres")]
+    pub fn with_postgres(self) -> Self {
+        self.with_store(super::postgres::open)
+    }
+
     /// Changes the settings of each agent, such as its [start timeout](Agent::with_start_timeout).
     pub fn with_agent(mut self, configure: impl FnOnce(Agent<W>) -> Agent<W> + 'static) -> Self {
         self.agent.settings.push(Box::new(configure));

@@ -4,6 +4,7 @@
 mod curl;
 mod fleet;
 mod page;
+mod postgres;
 #[allow(dead_code, reason = "the tests of the commands use the rest")]
 #[path = "../commands/sandbox.rs"]
 mod sandbox;

@@ -32,6 +32,7 @@ mod machines;
 mod manual;
 mod networks;
 mod places;
+mod postgres;
 mod pressure;
 mod rendering;
 mod rights;

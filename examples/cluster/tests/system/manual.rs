@@ -8,6 +8,7 @@ mod kubelet;
 mod machines;
 mod one_node;
 mod operations;
+mod postgres;
 mod programs;
 mod service;
 mod tutorials;

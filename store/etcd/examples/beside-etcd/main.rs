@@ -11,6 +11,7 @@ mod commits;
 mod constants;
 mod load;
 mod members;
+mod postgres;
 mod report;
 mod servers;
 mod tails;
@@ -60,6 +61,7 @@ async fn measure(env: &Env, args: &[&str]) -> BenchResult {
     commits::serial(env, &mut report).await?;
     commits::replicated(env, &mut report).await?;
     tails::measure(env, &mut report).await?;
+    postgres::measure(env, &mut report).await?;
     report.finish()
 }
 

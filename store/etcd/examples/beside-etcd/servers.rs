@@ -2,7 +2,9 @@
 
 use crate::{BenchResult, constants, load, members};
 use luthier_env::{Cancel, Env};
+use luthier_store::Store;
 use luthier_store_etcd::{Channel, EtcdServer, ServerOptions};
+use luthier_store_postgres::PostgresStore;
 use luthier_store_raft::{Options, RaftStore};
 use std::{
     io::{BufRead, BufReader},
@@ -20,6 +22,8 @@ pub(crate) enum Kind<'a> {
     First,
     /// A Luthier member that joins the one in this directory.
     Joins(&'a Path),
+    /// A Luthier server on the database at this URL.
+    Postgres(&'a str),
     Etcd,
     Constants,
 }
@@ -77,6 +81,7 @@ impl Server {
             Kind::Luthier => own("alone", &[dir.path()]).await?,
             Kind::First => own("voter", &[dir.path(), dir.path()]).await?,
             Kind::Joins(first) => own("voter", &[dir.path(), first]).await?,
+            Kind::Postgres(url) => own("postgres", &[Path::new(url)]).await?,
             Kind::Constants => own("constants", &[]).await?,
             Kind::Etcd => etcd(dir.path())?,
         };
@@ -166,8 +171,9 @@ fn etcd(dir: &Path) -> BenchResult<(Process, String)> {
 
 /// Runs a server child process, which prints its URL when it is ready.
 pub(crate) async fn serve(env: &Env, args: &[&str]) -> BenchResult {
-    let store = match args {
+    let store: Option<Arc<dyn Store>> = match args {
         ["constants"] => None,
+        ["postgres", url] => Some(Arc::new(PostgresStore::connect(env, url.parse()?).await?)),
         ["alone", dir] => Some(Arc::new(
             RaftStore::open(env, dir, Options::default()).await?,
         )),

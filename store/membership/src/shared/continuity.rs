@@ -158,8 +158,9 @@ impl Continuity {
     }
 
     fn check(&self, floor: u64, revision: Revision) -> store::Result<()> {
-        let expected = floor..floor.saturating_add(MIN_BUMP_REVISIONS);
-        if floor > 0 && !expected.contains(&revision.0) {
+        let skipped = self.store.skipped_revisions();
+        let ahead = skipped.distance(Revision(floor), revision);
+        if floor > 0 && ahead.is_none_or(|ahead| ahead >= MIN_BUMP_REVISIONS) {
             return Err(self.fail());
         }
         let mut seen = lock(&self.seen);

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     Defaults, Error,
     admin::Snapshot,
-    data_dir::create_private_dir,
+    data_dir::{create_private_dir, remove_file},
     machine::node_name,
     server::{datastore::Choice, keys, snapshot_file::file_error},
 };
@@ -70,7 +70,15 @@ async fn fill(backup: &Backup, env: &Env, dir: &Path) -> Result<BackupReport, Er
             let read = env.timeout(ETCD_TIMEOUT, read).await;
             Some(read.unwrap_or_else(|_| Err(invalid("etcd does not respond".to_owned()))))
         }
-        Some(Choice::Etcd(_) | Choice::Custom) => Some(Err(invalid(
+        Some(Choice::Postgres(_)) if backup.has_volumes => {
+            let file = backup.path.join(SNAPSHOT_FILE);
+            let saved = Snapshot::save(env, dir, &file).await;
+            let stored = saved.and_then(|()| Stored::in_state(&Snapshot::read(&file)?.state));
+            // With it, a restore would move the cluster to Raft, apart from the other servers.
+            remove_file(&file)?;
+            Some(stored)
+        }
+        Some(Choice::Etcd(_) | Choice::Postgres(_) | Choice::Custom) => Some(Err(invalid(
             "only the external datastore lists them".to_owned(),
         ))),
         _ => {

@@ -90,9 +90,9 @@ impl DataDir {
 fn is_fellow(other: &Path, dir: &Path) -> bool {
     let both = |name: &str| [other, dir].map(|dir| fs::read_to_string(dir.join(name)).ok());
     let differs = |name: &str| matches!(both(name), [Some(a), Some(b)] if a != b);
-    let has_same_etcd =
-        matches!(both("datastore"), [Some(a), Some(b)] if a == b && a.contains("\"etcd\""));
-    differs(PEER_ADDRESS_FILE) || (has_same_etcd && differs("id"))
+    let is_external = |choice: &str| choice.contains("\"etcd\"") || choice.contains("\"postgres\"");
+    let shares_store = matches!(both("datastore"), [Some(a), Some(b)] if a == b && is_external(&a));
+    differs(PEER_ADDRESS_FILE) || (shares_store && differs("id"))
 }
 
 fn runs_here(dir: &Path) -> bool {

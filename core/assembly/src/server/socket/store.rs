@@ -1,9 +1,9 @@
 //! The socket that serves the store over the etcd API.
 
 use super::{DIRECTORY, STORE_SOCKET, listen, socket};
-use crate::{DataDir, Error, ErrorKind, data_dir::explain};
+use crate::{DataDir, Error, ErrorKind, data_dir::explain, server::served::Resources};
 use luthier_env::{Cancel, Env, error_chain};
-use luthier_store::{Backup, BackupStream};
+use luthier_store::{Backup, BackupStream, Store};
 use luthier_store_etcd::{ClientOptions, EtcdServer, EtcdStore, Member, ServerOptions};
 use luthier_store_raft::RaftStore;
 use std::{fs::File, path::Path, sync::Arc};
@@ -23,6 +23,24 @@ pub(crate) fn serve(env: &Env, data: &DataDir, store: Arc<RaftStore>) -> Result<
     };
     env.spawn("admin socket", serving).detach();
     Ok(())
+}
+
+/// Serves a store that has no members until the server stops, so that a snapshot needs no password.
+pub(crate) fn serve_shared(
+    env: &Env,
+    data: &DataDir,
+    store: Arc<dyn Store>,
+    resources: &Resources,
+) {
+    match listen(data, STORE_SOCKET) {
+        Ok(listener) => {
+            let server = EtcdServer::new(env, store, ServerOptions::default());
+            let serving = async move { server.serve_unix(listener, Cancel::new()).await };
+            resources.spawn(env, "admin socket", serving);
+        }
+        // Not fatal: some file systems do not support Unix sockets.
+        Err(why) => error!("no admin socket, so snapshots need the database's URL: {why}"),
+    }
 }
 
 /// Streams a snapshot from the store that is running in `dir`.

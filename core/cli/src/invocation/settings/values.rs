@@ -175,13 +175,17 @@ fn check_for_server(name: &str, value: &str) -> Outcome {
         }
         // Only the scheme is quoted, because the rest holds a password.
         "datastore-endpoint" => match value.split_once("://") {
-            Some((scheme @ ("mysql" | "nats" | "postgres" | "postgresql" | "sqlite"), _)) => Err(
-                format!("Luthier has no {scheme} datastore; use the built-in store or etcd").into(),
-            ),
+            Some(("postgres" | "postgresql", _)) => crate::postgres::options(value).map(drop),
+            Some((scheme @ ("mysql" | "nats" | "sqlite"), _)) => Err(format!(
+                "Luthier has no {scheme} datastore; use the built-in store, PostgreSQL or etcd"
+            )
+            .into()),
             Some(("unix", _)) => Ok(()),
             _ => match value.parse::<http::Uri>() {
                 Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => Ok(()),
-                _ => Err("expected a URL of etcd, such as https://HOST:2379".into()),
+                _ => Err(
+                    "expected a URL of etcd, such as https://HOST:2379, or of PostgreSQL".into(),
+                ),
             },
         },
         "service-cidr"

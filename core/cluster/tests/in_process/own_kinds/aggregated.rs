@@ -222,3 +222,27 @@ async fn aggregated_server_needs_a_port_a_front_proxy_and_no_controllers() {
     }
     host.stop().await;
 }
+
+#[tokio::test]
+async fn store_that_was_aggregated_is_refused_by_a_collector_until_its_mark_is_deleted() {
+    let env = Env::real();
+    let host = start_host().await;
+    publish(&host, &CertificateAuthority::create(&env, "proxy").unwrap()).await;
+    let store = std::sync::Arc::new(luthier::store::MemoryStore::new(&env));
+    let builder = || with_sites(&env).with_store(store.clone());
+    for _ in 0..2 {
+        let aggregated = builder().aggregated_by(host.admin()).listen("127.0.0.1:0");
+        aggregated.start().await.unwrap().stop().await;
+    }
+
+    let refusal = error_chain(&builder().start().await.unwrap_err());
+    assert!(refusal.contains("call `aggregated_by`"), "{refusal}");
+
+    let server = builder().without_controllers().start().await.unwrap();
+    let maps = Api::<ConfigMap>::namespaced(server.admin(), "kube-system");
+    let deleted = maps.delete("luthier-aggregated", &Default::default()).await;
+    deleted.unwrap();
+    server.stop().await;
+    builder().start().await.unwrap().stop().await;
+    host.stop().await;
+}
