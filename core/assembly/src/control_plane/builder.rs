@@ -311,7 +311,10 @@ impl Builder {
         #[cfg(feature = "controllers")]
         {
             self.check_scope(&api)?;
-            self.guard_aggregated_store(&api).await?;
+            let has_controllers = self.components.has_controllers();
+            self.scope
+                .guard_aggregated_store(&api, has_controllers)
+                .await?;
         }
         #[cfg(feature = "operator")]
         let (informers, tasks) =

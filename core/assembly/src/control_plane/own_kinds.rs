@@ -168,27 +168,6 @@ impl Builder {
         }
         check_store(api)
     }
-
-    /// Marks the store of an aggregated server, and keeps a collector away from such a store. It
-    /// would not find the owners that are in the host, and delete their objects.
-    pub(super) async fn guard_aggregated_store(&self, api: &ApiServer) -> Result<(), Error> {
-        let view = api.server().view();
-        let mark = view.get("", "configmaps", "kube-system", AGGREGATED_MARK);
-        if mark.is_some() && self.components.has_controllers() {
-            let text = format!(
-                "the store is that of an aggregated server, whose objects may have owners in its \
-                 cluster: call `aggregated_by`. To let this server's collector delete those \
-                 objects, start once `without_controllers`, and delete the ConfigMap \
-                 kube-system/{AGGREGATED_MARK}"
-            );
-            return Err(Error::message(ErrorKind::Config, text));
-        }
-        #[cfg(feature = "server")]
-        if mark.is_none() && self.scope == Scope::Aggregated {
-            mark_aggregated(api).await?;
-        }
-        Ok(())
-    }
 }
 
 /// The extent of a control plane's API. Each is narrower than those before it.
@@ -211,6 +190,31 @@ impl Scope {
         };
         let text = format!("`{call}` conflicts with `{own}`: remove one of them");
         Error::message(ErrorKind::Config, text)
+    }
+
+    /// Marks the store of an aggregated server, and keeps a collector away from such a store. It
+    /// would not find the owners that are in the host, and delete their objects.
+    pub(super) async fn guard_aggregated_store(
+        self,
+        api: &ApiServer,
+        has_controllers: bool,
+    ) -> Result<(), Error> {
+        let view = api.server().view();
+        let mark = view.get("", "configmaps", "kube-system", AGGREGATED_MARK);
+        if mark.is_some() && has_controllers {
+            let text = format!(
+                "the store is that of an aggregated server, whose objects may have owners in its \
+                 cluster: call `aggregated_by`. To let this server's collector delete those \
+                 objects, start once `without_controllers`, and delete the ConfigMap \
+                 kube-system/{AGGREGATED_MARK}"
+            );
+            return Err(Error::message(ErrorKind::Config, text));
+        }
+        #[cfg(feature = "server")]
+        if mark.is_none() && self == Scope::Aggregated {
+            mark_aggregated(api).await?;
+        }
+        Ok(())
     }
 }
 
