@@ -82,6 +82,7 @@ pub(super) struct Plan {
     pub(super) api_only: bool,
     pub(super) pace: Pace,
     pub(super) offsets: Offsets,
+    pub(super) kept_timing: Option<crate::run::KeptTiming>,
     pub(super) load_balancer: bool,
     pub(super) standard_objects: bool,
     pub(super) shared_caches: bool,
@@ -279,7 +280,7 @@ impl Builder {
             .map_err(|why| failure(format!("cannot start the test cluster: {why}")))?;
         #[cfg(feature = "containers")]
         let plan = self.add_real_node(&env, plan).await?;
-        let env = env.node("test cluster", plan.pace.clock(&env));
+        let env = env.node(crate::shared::CLUSTER_NODE, plan.pace.clock(&env));
         let default_timeout = match plan.pace {
             _ if !env.is_simulated() => REAL_TIMEOUT,
             Pace::Virtual => VIRTUAL_TIMEOUT,
@@ -373,6 +374,7 @@ impl Builder {
             api_only: self.api_only,
             pace: self.run.pace,
             offsets: self.run.offsets.clone(),
+            kept_timing: self.run.kept_timing,
             load_balancer: !self.api_only && !self.without_load_balancer,
             standard_objects: !self.api_only && !self.without_standard_objects,
             shared_caches: self.shared_caches,

@@ -170,10 +170,11 @@ impl Builder {
     ///
     /// The comparison leaves out UIDs, resource versions, generations, managed fields, RFC 3339
     /// timestamps, generated names, PEM blocks, allocated addresses and ports, the placement of
-    /// pods, the details of the status of pods and nodes, Events, Leases, and the endpoints that
-    /// the cluster derives from pods. It also leaves out values that differ between runs with other
-    /// seeds and no crash, such as a generated password, unless a process replaces one in a Secret.
-    /// The same goes for values that are derived from resource versions, generations or durations.
+    /// pods, the details of the status of pods and nodes, Events, Leases, the endpoints that the
+    /// cluster derives from pods, and a CronJob's status and scheduled Jobs. It also leaves out
+    /// values that differ between runs with other random numbers, the same timing and no crash,
+    /// such as a generated password, unless a process replaces one in a Secret. The same goes for
+    /// values that are derived from resource versions, generations or durations.
     ///
     /// # Assumptions
     /// The scenario creates its mocks itself, so that each run starts afresh. It calls
@@ -233,10 +234,14 @@ impl Builder {
             let mut variation = Variation::default();
             clean.check_equal(&again, &variation, seed, "Create mocks inside the scenario, and leave random values out with `with_ignored_field`.")?;
             let others = (1..=LEARNING_RUNS).map(|index| builder.with_other_entropy(index));
-            for other in
-                others.flat_map(|other| attempt_in(&other, None, TAIL, Transcript::default()))
-            {
-                variation.learn(&clean, &other);
+            let others = others.flat_map(|it| attempt_in(&it, None, TAIL, Transcript::default()));
+            let others = Vec::from_iter(others);
+            for other in &others {
+                variation.learn(&clean, other);
+            }
+            if builder.run.pace.is_real() {
+                let ends = std::iter::once(&clean).chain(&others);
+                variation.forget_repeating(&Vec::from_iter(ends.map(|end| vec![end])));
             }
             Ok::<_, Failure>(variation)
         };

@@ -15,6 +15,7 @@ mod invariants;
 mod judge;
 mod log;
 mod objects;
+mod order;
 mod pool;
 mod progress;
 mod rights;
@@ -29,7 +30,7 @@ mod timing;
 mod tolerance;
 mod unready;
 
-pub use disturbance::Disturbance;
+pub use disturbance::{Disturbance, DisturbanceSet};
 pub use findings::{Coverage, Exploration, Finding};
 pub(super) use interceptor::{Interceptor, Wait};
 pub use invariants::Snapshot;
@@ -55,7 +56,8 @@ const DEFAULT_MAX_RUNS: usize = 2000;
 pub struct Explorer {
     builder: Builder,
     scenario: Scenario,
-    /// `None` stands for all.
+    set: DisturbanceSet,
+    /// `None` stands for all kinds of the set.
     disturbances: Option<Vec<Disturbance>>,
     /// Kinds and JSON pointers that no change of a spec touches.
     fixed_fields: Vec<(String, String)>,
@@ -106,6 +108,7 @@ impl Builder {
                 let scenario = scenario.clone();
                 async move { scenario(cluster).await.map(Returned::new) }.boxed_local()
             }),
+            set: DisturbanceSet::V1,
             disturbances: None,
             fixed_fields: vec![],
             threads: self.run.pace.default_threads(),
@@ -122,7 +125,15 @@ impl Builder {
 }
 
 impl Explorer {
-    /// Limits the search to `disturbances`. By default it uses [`Disturbance::ALL`].
+    /// Chooses the kinds of disturbance that the search uses by default, and the fields that
+    /// [`Disturbance::SpecChange`] varies. The default is [`DisturbanceSet::V1`].
+    pub fn with_disturbance_set(mut self, set: DisturbanceSet) -> Self {
+        self.set = set;
+        self
+    }
+
+    /// Limits the search to `disturbances`. By default it uses all of its
+    /// [set](Self::with_disturbance_set).
     pub fn with_disturbances(
         mut self,
         disturbances: impl IntoIterator<Item = Disturbance>,
@@ -135,7 +146,7 @@ impl Explorer {
     /// as for a volume that cannot shrink.
     ///
     /// `pointer` is a JSON pointer, such as `/spec/storage`. Calls add up. A kind of which the
-    /// scenario creates no custom object, or a pointer outside `/spec`, fails the first run.
+    /// scenario creates no object, or a pointer into `/metadata` or `/status`, fails the first run.
     pub fn with_fixed_field(mut self, kind: impl Into<String>, pointer: impl Into<String>) -> Self {
         self.fixed_fields.push((kind.into(), pointer.into()));
         self
@@ -154,7 +165,8 @@ impl Explorer {
     }
 
     /// Ends the search after `count` disturbed runs, not counting those that shrink or confirm a
-    /// finding. The default is 2,000. The kinds of disturbance take turns.
+    /// finding. The default is 2,000. The kinds of disturbance take turns, each with its riskiest
+    /// places first. A [seed](Builder::with_crash_seed) above 1 shuffles the places of equal risk.
     pub fn with_max_runs(mut self, count: usize) -> Self {
         self.max_runs = count;
         self
@@ -276,7 +288,7 @@ impl Explorer {
     fn uses(&self, disturbance: Disturbance) -> bool {
         match &self.disturbances {
             Some(chosen) => chosen.contains(&disturbance),
-            None => self.replayed.is_some() || Disturbance::ALL.contains(&disturbance),
+            None => self.replayed.is_some() || self.set.contains(disturbance),
         }
     }
 }
@@ -284,6 +296,7 @@ impl Explorer {
 impl Debug for Explorer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Explorer")
+            .field("set", &self.set)
             .field("disturbances", &self.disturbances)
             .field("threads", &self.threads)
             .field("max_runs", &self.max_runs)

@@ -89,7 +89,7 @@ pub use cluster::TestCluster;
 pub use containers::{ContainerOptions, ProgramImage, run_before_main, run_node_if_asked};
 pub use crash_points::CrashPoint;
 pub use explore::{
-    Coverage, Disturbance, Exploration, Explorer, Finding, Hint, Progress, Snapshot,
+    Coverage, Disturbance, DisturbanceSet, Exploration, Explorer, Finding, Hint, Progress, Snapshot,
 };
 pub use faults::{Fault, Faults, Selection};
 pub use host::Host;
@@ -105,6 +105,9 @@ pub use luthier_sim::{
 };
 pub use manifest::{Manifests, RenderOptions};
 pub use node::NodeOptions;
+#[doc(hidden)]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub use process::{CommandOutcome, CommandRunner};
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub use process::{Connection, PodOptions};
 pub use process::{Exit, Process};

@@ -1,5 +1,7 @@
 //! A program under test, which can be killed, restarted and partitioned.
 
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod commands;
 mod connection;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod entry;
@@ -20,6 +22,8 @@ mod stream;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod tls;
 
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub use commands::{CommandOutcome, CommandRunner};
 pub(super) use connection::{KILLED, jitter};
 pub(super) use instance::Instance;
 pub(super) use ledger::{Ledger, Moment, Outcome, Write};

@@ -12,7 +12,7 @@ use super::{
     report::described, requests::latest_distinct,
 };
 use futures::{FutureExt, future::LocalBoxFuture};
-use luthier_env::lock;
+use luthier_env::{Env, lock};
 use luthier_sim::{Network, Sim, Simulation};
 use rerun::Call;
 use std::{
@@ -44,8 +44,19 @@ pub(super) struct Options {
     pub(super) pace: Pace,
     pub(super) offsets: Offsets,
     pub(super) crash_seed: Option<u64>,
+    pub(super) kept_timing: Option<KeptTiming>,
     /// Kinds and JSON pointers that are left out of end states.
     pub(super) ignored_fields: Vec<(String, String)>,
+}
+
+/// The timing that a run takes over from one with another seed: the delays of the processes'
+/// requests and watch events, and the order of a program's threads.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KeptTiming {
+    seed: u64,
+    /// The pause before the cluster starts. A program with its own `main` has one seed for its
+    /// threads and its random numbers, but the numbers also depend on the instant of each draw.
+    start_delay: Duration,
 }
 
 /// The parameters of one run.
@@ -197,7 +208,8 @@ impl Builder {
     }
 
     /// Returns the builder of the `index`-th run, from 1, that differs from the first undisturbed
-    /// one only in its random numbers and in the time of day.
+    /// one in its random numbers and in the time of day. It keeps the timing of the processes, so
+    /// that the outcome of a race is not taken for a random value.
     pub(super) fn with_other_entropy(&self, index: u32) -> Self {
         let mut other = self.clone();
         other.run.crash_seed = Some(self.crash_seed().wrapping_add(index.into()));
@@ -205,6 +217,10 @@ impl Builder {
             let default = SystemTime::UNIX_EPOCH + DEFAULT_START;
             other.run.start_time =
                 Some(self.run.start_time.unwrap_or(default) + CLOCK_SHIFT * index);
+            other.run.kept_timing = Some(KeptTiming {
+                seed: self.crash_seed(),
+                start_delay: Duration::from_millis(index.into()),
+            });
         }
         other
     }
@@ -230,8 +246,15 @@ impl Builder {
         let transcript = plan.transcript.clone();
         let seed = plan.seed;
         let outcome = self.run.simulation(&plan).try_run(async move |sim: Sim| {
+            let kept_timing = builder.run.kept_timing;
+            if let Some(kept) = kept_timing {
+                sim.env.sleep(kept.start_delay).await;
+            }
             // Not `sim.network`, whose own check for unused nodes would hide the scenario's error.
-            let network = Network::new(sim.env.node("network", None));
+            let network = Network::new(match kept_timing {
+                Some(kept) => kept.node("network", &sim.env),
+                None => sim.env.node("network", None),
+            });
             let result = async {
                 let cluster = builder.start_in(sim.env.clone(), network).await;
                 let cluster = cluster.map_err(|error| (FailureKind::Error, described(&*error)))?;
@@ -253,6 +276,13 @@ impl Builder {
         let result = result.map_err(|failure| add_history(failure, &History::of(&cluster)));
         cluster.shut_down();
         result
+    }
+}
+
+impl KeptTiming {
+    /// Returns the node `name` with the random streams of the other run, and the clock of `env`.
+    pub(super) fn node(self, name: &str, env: &Env) -> Env {
+        Env::simulated(self.seed).node(name, Some(env.clock().clone()))
     }
 }
 

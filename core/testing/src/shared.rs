@@ -4,7 +4,7 @@ use super::{
     Result, authority::Authority, builder::Plan, process::Log, run::Transcript, settle::Tally,
 };
 use luthier_apiserver::{ApiServer, LocalServices};
-use luthier_env::{Cancel, Env, Task, WallTime, lock};
+use luthier_env::{Cancel, Env, Rng, Task, WallTime, lock};
 use luthier_pki::{CertificateAuthority, TokenKey};
 use luthier_sim::Network;
 use luthier_store::Store;
@@ -21,6 +21,9 @@ pub(super) const TEST: &str = "test";
 /// The network name of the controller for Services of type `LoadBalancer`.
 pub(super) const LOAD_BALANCER: &str = "load-balancer";
 pub(super) const RESERVED_NAMES: [&str; 3] = [STORE, TEST, LOAD_BALANCER];
+
+/// The name of the environment from which all others of a cluster descend.
+pub(super) const CLUSTER_NODE: &str = "test cluster";
 
 const MAX_JOURNAL_ENTRIES: usize = 100;
 /// The writes of pods that all nodes with shared caches have in flight. It keeps the API server
@@ -166,8 +169,30 @@ impl Shared {
 
     /// Creates an environment that is killed with the cluster, with random streams of its own.
     pub(super) fn new_env(&self, name: &str) -> Env {
+        self.adopt_env(|number| self.env.node(&format!("{name} {number}"), None))
+    }
+
+    /// Creates the environment of one instance of a process, and the stream of its delays.
+    pub(super) fn new_instance_env(&self, name: &str, has_own_main: bool) -> (Env, Rng) {
+        let timing = match self.plan.kept_timing {
+            Some(kept) => kept.node(CLUSTER_NODE, &self.env),
+            None => self.env.clone(),
+        };
+        // The environment of a program with its own `main` determines the order of its threads.
+        let parent = if has_own_main { &timing } else { &self.env };
+
+        let mut full_name = String::new();
+        let env = self.adopt_env(|number| {
+            full_name = format!("{name} {number}");
+            parent.node(&full_name, None)
+        });
+        (env, timing.node(&full_name, None).rng("connection"))
+    }
+
+    /// Creates an environment from its number, and has it killed with the cluster.
+    fn adopt_env(&self, create: impl FnOnce(usize) -> Env) -> Env {
         let mut state = self.state();
-        let env = self.env.node(&format!("{name} {}", state.envs.len()), None);
+        let env = create(state.envs.len());
         if self.stopped.is_cancelled() {
             env.kill();
         } else {

@@ -21,6 +21,8 @@ const DERIVED: [(&str, &str); 3] = [
     (SLICE_MANAGER, "endpointslicemirroring-controller.k8s.io"),
 ];
 const SLICE_MANAGER: &str = "endpointslice.kubernetes.io/managed-by";
+/// The annotation of the Jobs that the cluster starts for a CronJob.
+const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// Fields that count writes, or that the cluster allocates, at any depth.
 const VOLATILE: [&str; 5] = [
     "generation",
@@ -125,7 +127,7 @@ impl EndState {
 
     fn new(all: Vec<Value>, generated: &[String], ignored: &[(String, String)]) -> Self {
         let (masks, mut objects) = (Masks::new(&all, generated), Objects::new());
-        for mut object in all {
+        for mut object in without_scheduled_jobs(all) {
             let kind = object["kind"].as_str().unwrap_or_default().to_owned();
             let pointers = ignored.iter().filter(|(name, _)| *name == kind);
             let pointers: Vec<_> = pointers.map(|(_, pointer)| &**pointer).collect();
@@ -148,6 +150,8 @@ impl EndState {
             };
             if is_core {
                 simplify(&kind, &mut object);
+            } else if object["apiVersion"] == "batch/v1" && kind == "CronJob" {
+                remove(&mut object, "/status");
             }
             let generation = object["metadata"]["generation"].clone();
             objects
@@ -167,6 +171,28 @@ impl EndState {
 pub(crate) fn store_prefix(group: &str, plural: &str) -> String {
     let group = if group.is_empty() { "core" } else { group };
     format!("/registry/{group}/{plural}/")
+}
+
+/// Leaves out the Jobs that CronJobs have started, with their dependents and the volumes of those.
+/// Which of them exist depends on the time at which a run ends.
+fn without_scheduled_jobs(mut all: Vec<Value>) -> Vec<Value> {
+    let mut left_out: Vec<Value> = vec![];
+    loop {
+        let is_scheduled = |object: &mut Value| {
+            let metadata = &object["metadata"];
+            let owners = metadata["ownerReferences"].as_array().into_iter().flatten();
+            let claim = (object["kind"] == "PersistentVolume").then(|| &object["spec"]["claimRef"]);
+            let is_job = object["apiVersion"] == "batch/v1" && object["kind"] == "Job";
+            is_job && metadata["annotations"][SCHEDULED_AT].is_string()
+                || owners.chain(claim).any(|it| left_out.contains(&it["uid"]))
+        };
+        let found = Vec::from_iter(all.extract_if(.., is_scheduled));
+        if found.is_empty() {
+            return all;
+        }
+        let uids = found.iter().filter_map(|it| it["metadata"].get("uid"));
+        left_out.extend(uids.cloned());
+    }
 }
 
 /// Reduces an object of the core group to the parts that do not depend on timing.
@@ -307,6 +333,37 @@ mod tests {
             let ignored = [("Site".to_owned(), pointer.to_owned())];
             assert_eq!(differences(pair().0, pair().1, &ignored), [""; 0]);
         }
+    }
+
+    #[test]
+    fn cron_job_is_compared_without_its_status_and_its_scheduled_jobs() {
+        let state = |schedule: &str, job: &str, annotation: &str| {
+            vec![
+                json!({
+                    "apiVersion": "batch/v1", "kind": "CronJob", "metadata": { "name": "backup" },
+                    "spec": { "schedule": schedule }, "status": { "active": [{ "name": job }] },
+                }),
+                json!({
+                    "apiVersion": "v1", "kind": "Pod",
+                    "metadata": { "name": job, "ownerReferences": [{ "uid": job }] },
+                }),
+                json!({
+                    "apiVersion": "batch/v1", "kind": "Job",
+                    "metadata": { "name": job, "uid": job, "annotations": { annotation: "noon" } },
+                }),
+            ]
+        };
+        let compared_with = |other| differences(state("@daily", "a", SCHEDULED_AT), other, &[]);
+
+        assert_eq!(compared_with(state("@daily", "b", SCHEDULED_AT)), [""; 0]);
+        assert_eq!(
+            compared_with(state("@hourly", "b", SCHEDULED_AT)),
+            [r#"CronJob backup: /spec/schedule: "@daily" -> "@hourly""#]
+        );
+        assert_eq!(
+            compared_with(state("@daily", "b", "by-hand")),
+            ["Job b: absent -> exists", "Pod b: absent -> exists"]
+        );
     }
 
     #[test]

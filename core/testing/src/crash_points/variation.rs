@@ -1,5 +1,8 @@
 //! The values that differ between undisturbed runs, such as a generated password, and that
 //! therefore prove nothing about a disturbed one.
+//!
+//! The outcome of a race must not be among them. In virtual time, the runs from which they are
+//! learned have the same timing. In real time none do, so a value that repeats is not random.
 
 use super::{
     Rollouts, Trial,
@@ -32,6 +35,8 @@ pub(crate) struct Variation {
     fixed_names: BTreeSet<String>,
     /// The values of Secrets that are replaced even without a disturbance.
     rotated: BTreeSet<Place>,
+    /// The places whose value varies but also repeats, with the values that were seen there.
+    repeating: BTreeMap<Place, Vec<Value>>,
 }
 
 /// The values that processes have written to Secrets. A password may be any value, but a
@@ -70,6 +75,36 @@ impl Variation {
         }
     }
 
+    /// Forgets the values that are equal in two runs of different `batches`. The runs of one batch
+    /// have the same seed or were made at once, so they may share a UID or a time.
+    pub(crate) fn forget_repeating<T: PartialEq + Debug>(&mut self, batches: &[Vec<&Trial<T>>]) {
+        for place in Vec::from_iter(self.values.keys().cloned()) {
+            let mut seen = vec![];
+            let mut repeats = false;
+            for batch in batches {
+                let values = Vec::from_iter(batch.iter().map(|end| self.value_at(end, &place)));
+                repeats |= values.iter().any(|value| seen.contains(value));
+                seen.extend(values);
+            }
+            if repeats {
+                self.values.remove(&place);
+                self.repeating.insert(place, seen);
+            }
+        }
+    }
+
+    fn value_at<T: PartialEq + Debug>(&self, end: &Trial<T>, (key, pointer): &Place) -> Value {
+        if key == diff::RESULT {
+            return end.result().into();
+        }
+        let objects = self.rename(end.objects());
+        let alike = objects.get(key).into_iter().flatten();
+        alike
+            .filter_map(|it| it.pointer(pointer))
+            .cloned()
+            .collect()
+    }
+
     /// Learns the values that differ between all of three runs: `usual`, and two with offsets.
     pub(super) fn learn_derived<T: PartialEq + Debug>(
         &mut self,
@@ -80,7 +115,12 @@ impl Variation {
         self.learn(shifted[0], shifted[1]);
         for end in shifted {
             let found = usual.all_differences(end, Rollouts::Ignored, self);
-            let places = BTreeSet::from_iter(found.iter().map(Difference::place));
+            let mut places = BTreeSet::from_iter(found.iter().map(Difference::place));
+            // A value that a run without offsets has had does not come from them.
+            places.retain(|place| {
+                let seen = known.repeating.get(place);
+                seen.is_none_or(|seen| !seen.contains(&self.value_at(end, place)))
+            });
             self.retain_new(&known, |place| places.contains(place));
         }
         // A slow write is no reason to replace a password.

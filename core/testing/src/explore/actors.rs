@@ -3,6 +3,7 @@
 use super::{
     candidates::{count, has_effect, kind_of, numbered},
     objects::{Object, Target, Written},
+    order::Order,
     step::{Action, Intrusion, Mark, NthRequest, Start, Step},
 };
 use crate::{
@@ -19,7 +20,7 @@ const STALE_RESTARTS: usize = 4;
 /// The number of writes of one kind before which children are orphaned, or a condition is added.
 const WRITES_PER_KIND: usize = 3;
 
-pub(super) fn plans(trace: &Trace, written: &Written) -> Vec<Vec<Step>> {
+pub(super) fn plans(trace: &Trace, written: &Written, order: &mut Order) -> Vec<Vec<Step>> {
     // One owner stands for its kind. One that the scenario deletes shows the most of finalizers,
     // and one that stays shows the most of a second creation.
     let owners = written.owners();
@@ -28,7 +29,7 @@ pub(super) fn plans(trace: &Trace, written: &Written) -> Vec<Vec<Step>> {
         by_kind.entry(owner.kind()).or_default().push(owner);
     }
 
-    let mut steps = conflicts(trace);
+    let mut steps = vec![];
     let mut plans = vec![];
     for alike in by_kind.values_mut() {
         alike.sort_by_key(|owner| (owner.deleted_in().is_some(), owner.created_at));
@@ -50,8 +51,11 @@ pub(super) fn plans(trace: &Trace, written: &Written) -> Vec<Vec<Step>> {
     steps.extend(updates_of_children(trace, written));
     steps.extend(slow_replacements(trace));
     steps.extend(orphanings_and_conditions(trace, written));
-    steps
+    order.shuffle(&mut steps);
+    order.shuffle(&mut plans);
+    conflicts(trace, order)
         .into_iter()
+        .chain(steps)
         .map(|step| vec![step])
         .chain(plans)
         .collect()
@@ -62,7 +66,7 @@ fn before(traced: &TracedRequest, request: NthRequest, intrusion: Intrusion) -> 
 }
 
 /// Returns the conflicts. The last write to an object comes first, since none makes up for it.
-fn conflicts(trace: &Trace) -> Vec<Step> {
+fn conflicts(trace: &Trace, order: &mut Order) -> Vec<Step> {
     let mut distinct = BTreeSet::new();
     let mut writes = Vec::from_iter(numbered(trace));
     writes.retain(|(write, _)| {
@@ -74,12 +78,11 @@ fn conflicts(trace: &Trace) -> Vec<Step> {
     });
 
     let mut counts = BTreeMap::new();
-    writes.reverse();
-    writes.sort_by_cached_key(|(write, _)| count(&mut counts, write.summary.clone()));
-    let writes = writes.into_iter();
-    writes
-        .map(|(write, request)| before(write, request, Intrusion::Touch))
-        .collect()
+    let ranked = writes.into_iter().rev().map(|(write, request)| {
+        let rank = count(&mut counts, &write.summary);
+        (rank, before(write, request, Intrusion::Touch))
+    });
+    order.by_rank(ranked.collect())
 }
 
 fn marks(trace: &Trace, owner: &Object) -> Vec<Step> {

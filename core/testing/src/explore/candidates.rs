@@ -2,6 +2,7 @@
 
 use super::{
     Disturbance, actors,
+    order::Order,
     runner::Record,
     step::{Action, NthRequest, Step},
 };
@@ -20,6 +21,9 @@ const MAX_CALL_SITES: usize = 3;
 const STEPS_IN_COMBINATION: usize = 3;
 /// There is one combination for this many steps.
 const STEPS_PER_COMBINATION: usize = 5;
+
+/// The rank of the events that are neither the first nor the last of their resource.
+const INNER_EVENT_RANK: usize = 2;
 
 /// A process, a verb and a resource.
 pub(super) type RequestKind = (String, String, String);
@@ -60,33 +64,43 @@ impl Repeats {
 
 /// Returns the plans of the first round, with the kinds of disturbance taking turns. Each fault takes
 /// the writes in the order of their [`Risk`].
-pub(super) fn first_round(points: &[CrashPoint], undisturbed: &Record) -> Vec<Vec<Step>> {
+pub(super) fn first_round(
+    points: &[CrashPoint],
+    undisturbed: &Record,
+    order: &mut Order,
+) -> Vec<Vec<Step>> {
     let Record {
         trace, observed, ..
     } = undisturbed;
     let repeats = Repeats::new(trace);
-    let steps = crash_steps(points, trace, &repeats)
+    let mut drifts = undisturbed.drifts.clone();
+    order.shuffle(&mut drifts);
+    let steps = crash_steps(points, trace, &repeats, order)
         .into_iter()
-        .chain(request_steps(trace, &repeats))
-        .chain(event_steps(trace))
+        .chain(request_steps(trace, &repeats, order))
+        .chain(event_steps(trace, order))
         .chain(observed.spec_changes.iter().cloned())
-        .chain(undisturbed.drifts.iter().cloned());
+        .chain(drifts);
     let plans = steps
         .map(|step| vec![step])
-        .chain(actors::plans(trace, &observed.written));
+        .chain(actors::plans(trace, &observed.written, order));
 
     let mut counts = BTreeMap::new();
-    let mut turns = Vec::from_iter(plans.map(|plan| {
+    let turns = Vec::from_iter(plans.map(|plan| {
         let kind = plan[0].disturbance();
         // The kinds of other actors are many, and each has few plans.
         let stride = if kind.is_other_actor() { 2 } else { 1 };
         (stride * count(&mut counts, kind), plan)
     }));
-    turns.sort_by_key(|(turn, _)| *turn);
-    turns.into_iter().map(|(_, plan)| plan).collect()
+    order.by_rank(turns)
 }
 
-fn crash_steps(points: &[CrashPoint], trace: &Trace, repeats: &Repeats) -> Vec<Step> {
+fn crash_steps(
+    points: &[CrashPoint],
+    trace: &Trace,
+    repeats: &Repeats,
+    order: &mut Order,
+) -> Vec<Step> {
     let mut counts = BTreeMap::new();
     let mut risks = BTreeMap::new();
     for write in trace.requests.iter().filter(|request| request.is_write) {
@@ -106,15 +120,10 @@ fn crash_steps(points: &[CrashPoint], trace: &Trace, repeats: &Repeats) -> Vec<S
         let step = Step::new(point.process(), Action::Crash { moment, number });
         steps.push((risk.unwrap_or(Risk::Repeated), step));
     }
-    riskiest_first(steps)
+    order.by_rank(steps)
 }
 
-fn riskiest_first(mut steps: Vec<(Risk, Step)>) -> Vec<Step> {
-    steps.sort_by_key(|(risk, _)| *risk);
-    steps.into_iter().map(|(_, step)| step).collect()
-}
-
-fn request_steps(trace: &Trace, repeats: &Repeats) -> Vec<Step> {
+fn request_steps(trace: &Trace, repeats: &Repeats, order: &mut Order) -> Vec<Step> {
     let mut sites = BTreeMap::new();
     let mut latest = BTreeMap::new();
     let mut kinds = BTreeSet::new();
@@ -146,10 +155,11 @@ fn request_steps(trace: &Trace, repeats: &Repeats) -> Vec<Step> {
             others.push(Step::new(&traced.actor, Action::Fail { request, times }));
         }
     }
-    [riskiest_first(writes), others].concat()
+    order.shuffle(&mut others);
+    [order.by_rank(writes), others].concat()
 }
 
-fn event_steps(trace: &Trace) -> Vec<Step> {
+fn event_steps(trace: &Trace, order: &mut Order) -> Vec<Step> {
     let mut counts = BTreeMap::new();
     let mut steps = vec![];
     for (actor, resource) in &trace.events {
@@ -171,13 +181,21 @@ fn event_steps(trace: &Trace) -> Vec<Step> {
     }
 
     // No later event makes up for the last one of a resource, which is often a deletion.
-    steps.sort_by_key(|step| match &step.action {
+    let distance_from_ends = |step: &Step| match &step.action {
         Action::Lag { resource, number } | Action::Miss { resource, number } => {
             (*number).min(counts[&(&step.subject, resource)] + 1 - number)
         }
         _ => 0,
-    });
-    steps
+    };
+    let max_rank = if order.is_default() {
+        usize::MAX
+    } else {
+        INNER_EVENT_RANK
+    };
+    let ranked = steps
+        .into_iter()
+        .map(|step| (distance_from_ends(&step).min(max_rank), step));
+    order.by_rank(ranked.collect())
 }
 
 /// Returns faults for the first request of each kind that is not yet `known`, and adds the kinds.

@@ -20,7 +20,8 @@ pub enum Disturbance {
     StaleCache,
     /// A watch delivers nothing for 20 s, and then expires.
     MissedEvent,
-    /// A custom object starts with another spec, and is then changed to that of the scenario.
+    /// A custom object starts with another spec, and is then changed to that of the scenario. In
+    /// [`DisturbanceSet::V2`], so does any object that a process reads, with or without a `spec`.
     SpecChange,
     /// An object gets a new version just before a write that names the old one.
     Conflict,
@@ -39,15 +40,52 @@ pub enum Disturbance {
     /// A process restarts, and its list with `resourceVersion=0` shows an earlier state.
     StaleRestart,
     /// An owner is deleted and its children are orphaned, just before a write to one of them. It
-    /// needs a garbage collector, and is used only on request.
+    /// needs a garbage collector, and belongs to [`DisturbanceSet::V2`].
     OrphanedChildren,
-    /// Another controller adds a condition, just before a write of that status. It is used only on
-    /// request.
+    /// Another controller adds a condition, just before a write of that status. It belongs to
+    /// [`DisturbanceSet::V2`].
     ForeignCondition,
 }
 
+/// A named set of disturbances, for [`with_disturbance_set`](super::Explorer::with_disturbance_set).
+///
+/// A released set never grows, so an upgrade adds no disturbance to a test. Each set includes the
+/// earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum DisturbanceSet {
+    /// The kinds in [`Disturbance::ALL`]. Only the `spec` of custom objects is varied.
+    V1,
+    /// Adds [`Disturbance::OrphanedChildren`] and [`Disturbance::ForeignCondition`]. It also varies
+    /// the fields outside `spec`, and objects of built-in kinds, such as ConfigMaps and Secrets.
+    V2,
+}
+
+impl DisturbanceSet {
+    pub(super) fn contains(self, kind: Disturbance) -> bool {
+        match kind {
+            Disturbance::OrphanedChildren | Disturbance::ForeignCondition => self >= Self::V2,
+            _ => Disturbance::ALL.contains(&kind),
+        }
+    }
+}
+
+impl FromStr for DisturbanceSet {
+    type Err = Error;
+
+    fn from_str(name: &str) -> Result<Self, Error> {
+        match name {
+            "v1" => Ok(Self::V1),
+            "v2" => Ok(Self::V2),
+            _ => Err(failure(format!(
+                "unknown set of disturbances {name:?}: expected v1 or v2"
+            ))),
+        }
+    }
+}
+
 impl Disturbance {
-    /// Every kind that a search uses by default.
+    /// Every kind that a search uses by default, which are those of [`DisturbanceSet::V1`].
     pub const ALL: &[Self] = &[
         Self::Crash,
         Self::FailedRequest,
@@ -65,7 +103,7 @@ impl Disturbance {
         Self::StaleRestart,
     ];
 
-    /// Returns every kind, with those that are used only on request.
+    /// Returns every kind, with those of the later sets.
     pub(super) fn known() -> impl Iterator<Item = Self> {
         let optional = [Self::OrphanedChildren, Self::ForeignCondition];
         Self::ALL.iter().copied().chain(optional)

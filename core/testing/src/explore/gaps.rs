@@ -1,11 +1,12 @@
 //! The parts of an operator that a search could not test.
 
 use super::{
-    Disturbance, Explorer, Hint,
+    Disturbance, DisturbanceSet, Explorer, Hint,
     interceptor::Verdict,
     log::clip,
     rights,
     runner::{MIN_RETRIES, Record, Run},
+    specs,
     step::{Action, Start, Step},
     symptom::role,
 };
@@ -101,7 +102,7 @@ impl Gaps {
         let mut sorts = vec![hosts.collect(), undisturbed.unready.clone(), retries];
         if explorer.replayed.is_none() {
             if explorer.uses(Disturbance::SpecChange) {
-                sorts.push(self.unvaried_specs(undisturbed));
+                sorts.push(self.unvaried_specs(undisturbed, explorer.set));
             }
             if explorer.uses(Disturbance::DeletedChild) {
                 sorts.push(Vec::from_iter(unowned_objects(undisturbed)));
@@ -122,15 +123,16 @@ impl Gaps {
             .collect()
     }
 
-    fn unvaried_specs(&self, undisturbed: &Record) -> Vec<String> {
+    fn unvaried_specs(&self, undisturbed: &Record, set: DisturbanceSet) -> Vec<String> {
         let observed = &undisturbed.observed;
         let written = &observed.written;
-        let custom = written
-            .objects
-            .values()
-            .filter(|o| o.manifest.is_some() && written.is_custom(o));
+        let planned = BTreeSet::from_iter(observed.spec_changes.iter().map(|it| &it.subject));
+        let inputs = written.objects.values().filter(|object| {
+            object.manifest.is_some() && written.is_custom(object)
+                || planned.contains(&object.alias())
+        });
         let mut lines = BTreeSet::new();
-        for object in custom.chain(written.owners()) {
+        for object in inputs.chain(written.owners()) {
             let subject = object.alias();
             let reason = if let Some(fields) = self.fields.get(&subject) {
                 let unvaried = fields.iter().filter(|(_, is_varied)| !**is_varied);
@@ -146,18 +148,18 @@ impl Gaps {
                     .get(&subject)
                     .map_or("it was not created", String::as_str);
                 format!(" at {}: {reason}", unvaried.join(", "))
-            } else if !written.is_custom(object) {
-                ": it is not a custom object".to_owned()
+            } else if !written.is_custom(object) && set == DisturbanceSet::V1 {
+                ": it is not a custom object, so it needs the disturbance set v2".to_owned()
+            } else if !written.is_custom(object) && !specs::is_built_in_input(object, set) {
+                ": it configures the API".to_owned()
             } else if !object.has_fixed_manifest() {
                 ": its name is generated".to_owned()
             } else if !object.is_read {
                 ": no process reads it".to_owned()
-            } else if observed
-                .spec_changes
-                .iter()
-                .any(|step| step.subject == subject)
-            {
+            } else if planned.contains(&subject) {
                 ": a limit ended the search first".to_owned()
+            } else if set == DisturbanceSet::V1 && !object.latest["spec"].is_object() {
+                ": it has no `spec`, so it needs the disturbance set v2".to_owned()
             } else {
                 ": it has no field that may change".to_owned()
             };

@@ -130,6 +130,14 @@ impl TestCluster {
         let has_offsets = !self.shared().plan.offsets.is_empty();
         interceptor.is_some_and(|interceptor| has_offsets || !interceptor.plan.is_empty())
     }
+
+    /// Ends a disturbed run without a verdict. The report lists `reason` among what was not tested.
+    #[doc(hidden)]
+    pub fn abandon_disturbed_run(&self, reason: &str) {
+        if let Some(interceptor) = self.faults().traffic().interceptor() {
+            interceptor.end(Verdict::Void(reason.to_owned()));
+        }
+    }
 }
 
 impl Interceptor {

@@ -25,6 +25,9 @@ use std::{
     sync::{Arc, Mutex, Once, OnceLock},
 };
 
+/// In real time, a race shows only by an outcome that repeats, which takes more learning runs.
+const REAL_TIME_BATCHES: u32 = 2;
+
 type End = Arc<Trial<Returned>>;
 
 pub(super) struct Baseline<'a> {
@@ -33,9 +36,11 @@ pub(super) struct Baseline<'a> {
     pub(super) record: Record,
     namer: Namer,
     missing_rights: BTreeSet<String>,
-    /// The variation between two runs of one seed.
+    /// The end of a second run with the same seed.
+    again: Trial<Returned>,
+    /// The variation between those two. In real time it may come from a race.
     inherent: Arc<Variation>,
-    /// That and the variation between seeds, which costs runs and is learned when first needed.
+    /// That and the variation with other entropy, which costs runs and is learned when first needed.
     learned: OnceLock<Arc<Variation>>,
     derived: DerivedValues,
     /// The end of the same run, continued for as long as one that differs.
@@ -96,6 +101,7 @@ impl<'a> Baseline<'a> {
             namer: Namer::new(&record),
             missing_rights: rights::names(&refused),
             record,
+            again,
             inherent: Arc::new(inherent),
             learned: OnceLock::new(),
             derived: DerivedValues::default(),
@@ -389,7 +395,11 @@ impl<'a> Baseline<'a> {
         end: &Trial<Returned>,
     ) -> Vec<Difference> {
         let comparison = self.comparison(plan);
-        let found = comparison.differences(expected, end, &self.inherent);
+        let found = if self.explorer.builder.run.pace.is_real() {
+            comparison.differences(expected, end, &Variation::default())
+        } else {
+            comparison.differences(expected, end, &self.inherent)
+        };
         if !may_be_variation(&found) {
             return found;
         }
@@ -419,25 +429,42 @@ impl<'a> Baseline<'a> {
     }
 
     fn learn(&self) -> Arc<Variation> {
+        let is_real = self.explorer.builder.run.pace.is_real();
+        let count = if is_real { REAL_TIME_BATCHES } else { 1 };
+        let others = Vec::from_iter((0..count).map(|batch| self.run_with_other_entropy(batch)));
+
         let mut variation = Variation::clone(&self.inherent);
+        for end in others.iter().flatten() {
+            variation.learn(&self.trial, end);
+        }
+        if is_real {
+            let mut batches = vec![vec![&*self.trial, &self.again]];
+            batches.extend(others.iter().map(Vec::from_iter));
+            variation.forget_repeating(&batches);
+        }
+        Arc::new(variation)
+    }
+
+    /// Makes the learning runs of one `batch` at once, and returns their ends.
+    fn run_with_other_entropy(&self, batch: u32) -> Vec<Trial<Returned>> {
         let run = |index: usize| {
             let mut explorer = self.explorer.clone();
-            explorer.builder = explorer.builder.with_other_entropy(index as u32 + 1);
+            let number = batch * LEARNING_RUNS + index as u32 + 1;
+            explorer.builder = explorer.builder.with_other_entropy(number);
             Some(Run::undisturbed(&explorer).execute().0)
         };
         // A scenario may depend on its seed. A run that fails for that reason has no end.
+        let mut ends = vec![];
         pool::in_order(
             LEARNING_RUNS as usize,
             self.explorer.threads,
             run,
             |_, outcome| {
-                for end in &outcome.ends {
-                    variation.learn(&self.trial, end);
-                }
+                ends.extend(outcome.ends);
                 ControlFlow::Continue(())
             },
         );
-        Arc::new(variation)
+        ends
     }
 
     fn comparison(&self, plan: &[Step]) -> Comparison {

@@ -51,6 +51,8 @@ pub(super) struct Object {
     pub(super) created_at: Duration,
     /// The body with which the scenario first created it, or `None` if a process did.
     pub(super) manifest: Option<Value>,
+    /// The response to that request, which has the API's defaults.
+    pub(super) admitted: Option<Value>,
     pub(super) scenario_writes: Vec<ScenarioWrite>,
     /// The phase of the latest write of a process, and that of its deletion by one.
     pub(super) reconciled_in: Option<usize>,
@@ -161,6 +163,7 @@ impl Written {
                     latest: write.response.clone(),
                     created_at: write.time,
                     manifest: manifest.cloned(),
+                    admitted: manifest.map(|_| write.response.clone()),
                     scenario_writes: vec![],
                     reconciled_in: None,
                     removed_in: None,

@@ -352,8 +352,8 @@ impl Run {
         probe: &Mutex<Probe>,
     ) -> Result {
         let mut observed = std::mem::take(&mut interceptor.state().observed);
-        let fixed = &self.explorer.fixed_fields;
-        observed.spec_changes = specs::steps(&c.client(), &observed.written, fixed).await?;
+        observed.spec_changes =
+            specs::steps(&c.client(), &observed.written, &self.explorer).await?;
         let drifts = drifts::steps(interceptor, &observed.written).await?;
         let unready = unready::describe(interceptor).await?;
 

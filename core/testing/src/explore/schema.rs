@@ -1,9 +1,10 @@
-//! Changes of one field each, drawn from the OpenAPI schema of a CustomResourceDefinition.
+//! Changes of one field each, drawn from the OpenAPI schema of a CustomResourceDefinition, or
+//! from the values of a built-in object.
 //!
 //! The API server has the last word on patterns, bounds and rules: a change that it rejects is
 //! skipped. So the values here only have to be likely to pass.
 
-use super::step::Edit;
+use super::{order::Order, step::Edit};
 use crate::crash_points::below;
 use serde_json::{Map, Value, json};
 
@@ -22,12 +23,36 @@ const FORMATS: [(&str, &str); 10] = [
     ("uuid", "00000000-0000-4000-8000-000000000000"),
 ];
 
-/// Returns changes of `spec`: first of the fields that it has, then of those that it lacks.
-pub(super) fn edits(schema: &Value, spec: &Value) -> Vec<Edit> {
+/// Returns changes of the `value` at `pointer`: first of the fields that it has, then of those that
+/// it lacks.
+pub(super) fn edits(schema: &Value, value: &Value, pointer: &str, order: &mut Order) -> Vec<Edit> {
     let mut edits = Edits::default();
-    edits.vary(schema, spec, "/spec");
+    edits.vary(schema, value, pointer);
+    order.shuffle(&mut edits.changes);
+    order.shuffle(&mut edits.additions);
     // An embedded pod template has hundreds of fields, which should not crowd out the kind's own.
     (edits.additions).sort_by_key(|edit| edit.pointer.matches('/').count());
+    [edits.changes, edits.additions].concat()
+}
+
+/// Returns a change of each scalar in the `content` of a built-in object. A ConfigMap or a Secret
+/// also gets one more key.
+pub(super) fn built_in_edits(kind: &str, content: &Value, order: &mut Order) -> Vec<Edit> {
+    let mut edits = Edits::default();
+    for (field, value) in content.as_object().into_iter().flatten() {
+        let scalar = match (kind, field.as_str()) {
+            ("Secret", "data") | ("ConfigMap", "binaryData") => json!({ "format": "byte" }),
+            _ => Value::Null,
+        };
+        let pointer = below("", field);
+        edits.vary_scalars(&scalar, value, &pointer);
+        let has_keys = matches!(kind, "ConfigMap" | "Secret") && field == "data";
+        if has_keys && value.is_object() && value[WORD].is_null() {
+            let extra = Edit::new(&below(&pointer, WORD), Some(sample(&scalar)));
+            edits.additions.push(extra);
+        }
+    }
+    order.shuffle(&mut edits.changes);
     [edits.changes, edits.additions].concat()
 }
 
@@ -48,6 +73,26 @@ impl Edits {
             Value::Array(items) => self.vary_list(&schema["items"], items, pointer),
             _ => {
                 let others = others(schema, value).into_iter();
+                (self.changes).extend(others.map(|other| Edit::new(pointer, Some(other))));
+            }
+        }
+    }
+
+    fn vary_scalars(&mut self, scalar: &Value, value: &Value, pointer: &str) {
+        match value {
+            Value::Null => {}
+            Value::Object(fields) => {
+                for (key, field) in fields {
+                    self.vary_scalars(scalar, field, &below(pointer, key));
+                }
+            }
+            Value::Array(items) => {
+                for (index, item) in items.iter().enumerate() {
+                    self.vary_scalars(scalar, item, &format!("{pointer}/{index}"));
+                }
+            }
+            _ => {
+                let others = others(scalar, value).into_iter();
                 (self.changes).extend(others.map(|other| Edit::new(pointer, Some(other))));
             }
         }
@@ -232,7 +277,7 @@ mod tests {
         let spec = json!({
             "env": { "a/b": "c" }, "hosts": ["a"], "replicas": 1, "size": "9Gi", "tier": "free",
         });
-        let edits = edits(&schema, &spec);
+        let edits = edits(&schema, &spec, "/spec", &mut Order::new(0));
 
         let describe = |edit: &Edit| format!("{} {}", edit.pointer, json!(edit.value));
         assert_eq!(

@@ -8,6 +8,7 @@ use super::{
     gaps::Gaps,
     interceptor::Verdict,
     judge::{Baseline, Judged},
+    order::Order,
     pool,
     rights::{self, Grants},
     step::Step,
@@ -143,7 +144,8 @@ impl<'a> Search<'a> {
 
     fn explore(&mut self) -> Result<(), Failure> {
         let Baseline { trial, record, .. } = self.baseline;
-        let mut plans = candidates::first_round(&trial.points, record);
+        let mut order = Order::new(self.exploration.seed);
+        let mut plans = candidates::first_round(&trial.points, record, &mut order);
         plans.retain(|plan| self.explorer.uses(plan[0].disturbance()));
         if record.trace.requests.is_empty() || plans.is_empty() || self.explorer.max_runs == 0 {
             let hint = self.explorer.hint(Hint::StartProcess);
@@ -151,7 +153,8 @@ impl<'a> Search<'a> {
         }
 
         self.round(plans);
-        let follow_ups = std::mem::take(&mut self.follow_ups);
+        let mut follow_ups = std::mem::take(&mut self.follow_ups);
+        order.shuffle(&mut follow_ups);
         self.round(follow_ups);
         // A step that shows a bug alone would hide whatever its combinations show.
         let mut rng = Rng::new(self.exploration.seed);

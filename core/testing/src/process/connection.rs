@@ -97,7 +97,8 @@ fn end_current_task() {
 
 async fn dispatch(instance: Arc<Instance>, mut queued: mpsc::UnboundedReceiver<Outgoing>) {
     let env = &instance.env;
-    let (mut rng, mut pacer) = (env.rng("connection"), Pacer::default());
+    let mut rng = instance.delays.clone();
+    let mut pacer = Pacer::default();
     while let Some(first) = queued.recv().await {
         lock(&instance.supervisor.ledger).has_sent_request = true;
         if !env.is_simulated() {

@@ -73,11 +73,7 @@ impl TestCluster {
             main.is_executable() || is_interposed(),
             "process_main needs the line `luthier::testing::interpose!();` in the test binary"
         );
-        let main = if self.pace().is_real() {
-            main.with_real_time()
-        } else {
-            main
-        };
+        let main = options.paced(main, self.pace());
         let user = identity.name.clone();
         let run = |instance, client| run(instance, client).boxed();
         let supervisor = Supervisor::new(self, name, identity, Box::new(run));

@@ -15,7 +15,7 @@ use futures::{FutureExt, future::BoxFuture};
 use http::StatusCode;
 use kube::Client;
 use luthier_apiserver::Identity;
-use luthier_env::{Cancel, CancelOnDrop, Env, lock};
+use luthier_env::{Cancel, CancelOnDrop, Env, Rng, lock};
 use serde_json::Value;
 use std::{
     future::pending,
@@ -48,6 +48,8 @@ pub(super) struct Supervisor {
 pub(crate) struct Instance {
     pub(super) supervisor: Arc<Supervisor>,
     pub(super) env: Env,
+    /// The stream from which the delays of its requests and watch events are drawn.
+    pub(super) delays: Rng,
     pub(super) dead: Cancel,
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     pub(super) handshakes: super::tls::Handshakes,
@@ -124,12 +126,14 @@ impl Supervisor {
             ledger.signals.clear();
             self.shared.transcribe_start(ledger.has_own_main);
             ledger.started_at = cluster.env().now().0;
-            let env = cluster.new_env(&format!("{} #{}", self.name, ledger.starts));
+            let name = format!("{} #{}", self.name, ledger.starts);
+            let (env, delays) = self.shared.new_instance_env(&name, ledger.has_own_main);
             let dead = Cancel::new();
             ledger.running = Some((env.clone(), dead.clone()));
             Arc::new(Instance {
                 supervisor: self.clone(),
                 env,
+                delays,
                 dead,
                 #[cfg(all(target_os = "linux", target_env = "gnu"))]
                 handshakes: super::tls::Handshakes::default(),
@@ -173,6 +177,31 @@ impl Supervisor {
 }
 
 impl Instance {
+    /// Creates an instance with the test's own client. It is no process of the cluster, and lives
+    /// as long as that does.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    pub(super) fn of_scenario(cluster: &TestCluster, name: &str) -> Arc<Self> {
+        let env = cluster.new_env(name);
+        let supervisor = Supervisor {
+            name: name.to_owned(),
+            ledger: Arc::default(),
+            traffic: cluster.faults().traffic().clone(),
+            client: cluster.client(),
+            program: Box::new(|_, _| pending().boxed()),
+            cluster: cluster.downgrade(),
+            shared: cluster.shared().clone(),
+            env: env.clone(),
+        };
+        Arc::new(Self {
+            supervisor: Arc::new(supervisor),
+            delays: env.rng("connection"),
+            env,
+            dead: Cancel::new(),
+            handshakes: super::tls::Handshakes::default(),
+            epoch: 0,
+        })
+    }
+
     async fn run(self: Arc<Self>) {
         // Stopping the cluster kills only the Env.
         let _cut = CancelOnDrop(self.dead.clone());

@@ -54,6 +54,11 @@ impl Pod {
             folder: OnceLock::new(),
         }
     }
+
+    /// Replaces the program for the next start.
+    pub(super) fn set_main(&mut self, main: Main) {
+        self.main = main;
+    }
 }
 
 impl Shared {

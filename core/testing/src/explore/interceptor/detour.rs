@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     Result,
+    crash_points::below,
     explore::{
         objects::{Object, Target, items, owner_uids, uid_of},
         step::{Action, Mark, Start},
@@ -24,7 +25,7 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use kube::Client;
 use luthier_env::Cancel;
 use serde_json::{Value, json};
-use std::{future::pending, sync::Arc};
+use std::{collections::BTreeSet, future::pending, sync::Arc};
 
 const APPLY: &str = "application/apply-patch+yaml";
 /// The finalizers that admission adds, and that only a controller of the cluster removes.
@@ -174,13 +175,66 @@ impl Interceptor {
             target.subject()
         ));
         self.mark_unread(&target);
-        let response = accepted(collect(&self.client, restoration(&creation)?.request()).await?)?;
+        let response = self.restore(&creation, &starts).await?;
         for (index, _) in starts {
             self.hit(index, "then the scenario's own spec");
         }
         // Otherwise the scenario could mistake the status of the first spec for that of its own.
         self.await_reaction(&target).await?;
         Ok(response)
+    }
+
+    /// Takes back the changes with which the object of `creation` has started.
+    async fn restore(
+        &self,
+        creation: &Outgoing,
+        starts: &[(usize, Start)],
+    ) -> Result<Response<Bytes>> {
+        let send =
+            async |outgoing: &Outgoing| accepted(collect(&self.client, outgoing.request()).await?);
+        let target = Target::of(&creation.call.info);
+        let subject = target.subject();
+        let usual = &self.undisturbed.written;
+        let is_custom = usual.custom.contains(&target.resource());
+        let first = self.object(&subject)?.admitted.unwrap_or_default();
+
+        // An apply removes the fields that its manager no longer names.
+        let mut applied = None;
+        if creation.parts.method == Method::PATCH {
+            let response = send(creation).await?;
+            if is_custom {
+                return Ok(response);
+            }
+            applied = Some(serde_json::from_slice(response.body())?);
+        }
+
+        let mut operations = vec![];
+        if is_custom {
+            let manifest = creation.object();
+            for (_, start) in starts {
+                let Start::Spec(edit) = start else { continue };
+                let field = format!("/{}", edit.pointer.split('/').nth(1).unwrap_or_default());
+                operations.push(match manifest.pointer(&field) {
+                    Some(value) => json!({ "op": "add", "path": field, "value": value }),
+                    None => json!({ "op": "remove", "path": field }),
+                });
+            }
+        } else if let Some(wanted) = usual
+            .objects
+            .get(&subject)
+            .and_then(|it| it.admitted.as_ref())
+        {
+            // The API derives defaults from a changed value, such as a Service's target port. Those
+            // go back too, and what the cluster or a process has set since then stays.
+            let current = applied.as_ref().unwrap_or(&first);
+            let changed = differing("", &first, wanted);
+            operations.extend(
+                changed
+                    .iter()
+                    .filter_map(|it| reversal(it, current, wanted)),
+            );
+        }
+        send(&patch_request(creation, operations)?).await
     }
 
     async fn recreate(
@@ -350,20 +404,44 @@ fn accepted(response: Response<Bytes>) -> Result<Response<Bytes>> {
     Err(format!("the API rejected it: {message}").into())
 }
 
-/// Returns the request that gives the spec of `creation` to an object that exists.
-fn restoration(creation: &Outgoing) -> Result<Outgoing> {
-    // An apply removes the fields that its manager no longer names.
-    if creation.parts.method == Method::PATCH {
-        return Ok(creation.clone());
-    }
-    let patch = json!([{ "op": "replace", "path": "/spec", "value": creation.object()["spec"] }]);
-    let mut outgoing = creation.with_object(&patch);
+/// Returns the request that applies a JSON patch to the object of `creation`, as the same manager.
+fn patch_request(creation: &Outgoing, operations: Vec<Value>) -> Result<Outgoing> {
+    let mut outgoing = creation.with_object(&operations.into());
     let parts = &mut outgoing.parts;
-    let query = parts.uri.query().unwrap_or_default();
+    let query = parts.uri.query().unwrap_or_default().split('&');
+    // Only an apply may have that parameter.
+    let query = Vec::from_iter(query.filter(|pair| !pair.starts_with("force="))).join("&");
     parts.uri = format!("{}?{query}", Target::of(&creation.call.info).url()).parse()?;
     parts.method = Method::PATCH;
     parts
         .headers
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON_PATCH));
     Ok(outgoing)
+}
+
+/// Returns the operation of a JSON patch that makes `pointer` in `current` as it is in `wanted`.
+fn reversal(pointer: &str, current: &Value, wanted: &Value) -> Option<Value> {
+    match (current.pointer(pointer), wanted.pointer(pointer)) {
+        (current, wanted) if current == wanted => None,
+        (_, None) => Some(json!({ "op": "remove", "path": pointer })),
+        (None, Some(value)) => Some(json!({ "op": "add", "path": pointer, "value": value })),
+        (_, Some(value)) => Some(json!({ "op": "replace", "path": pointer, "value": value })),
+    }
+}
+
+/// Returns the pointers of the values below `pointer` in which two objects differ, outside
+/// `metadata` and `status`.
+fn differing(pointer: &str, one: &Value, other: &Value) -> Vec<String> {
+    match (one, other) {
+        _ if one == other || matches!(pointer, "/metadata" | "/status") => vec![],
+        (Value::Object(left), Value::Object(right)) => {
+            let keys = BTreeSet::from_iter(left.keys().chain(right.keys())).into_iter();
+            keys.flat_map(|key| differing(&below(pointer, key), &one[key], &other[key]))
+                .collect()
+        }
+        (Value::Array(left), Value::Array(right)) if left.len() == right.len() => (0..left.len())
+            .flat_map(|i| differing(&format!("{pointer}/{i}"), &left[i], &right[i]))
+            .collect(),
+        _ => vec![pointer.to_owned()],
+    }
 }

@@ -1,7 +1,9 @@
 //! The settings of a program that its pod's manifest would have.
 
+use crate::pace::Pace;
 #[cfg(feature = "nodes")]
 use k8s_openapi::api::core::v1::{Volume, VolumeMount};
+use luthier_sim::interposition::Main;
 use std::{collections::BTreeMap, path::PathBuf};
 
 /// The files, labels and named ports of a program of
@@ -17,6 +19,7 @@ pub struct PodOptions {
     #[cfg(feature = "nodes")]
     pub(super) annotations: BTreeMap<String, String>,
     pub(super) ports: BTreeMap<String, u16>,
+    keeps_hooks: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -48,6 +51,22 @@ impl Content {
 }
 
 impl PodOptions {
+    /// Keeps the hooks also in a run in real time, where a sandbox otherwise replaces them. For
+    /// `luthier explore --no-sandbox`, whose program is then a subprocess of a shell with hooks.
+    #[doc(hidden)]
+    pub fn with_hooks_in_real_time(mut self) -> Self {
+        self.keeps_hooks = true;
+        self
+    }
+
+    /// Returns `main` as it runs at `pace`.
+    pub(crate) fn paced(&self, main: Main, pace: Pace) -> Main {
+        if pace.is_real() && !self.keeps_hooks {
+            return main.with_real_time();
+        }
+        main
+    }
+
     /// Adds a file, which has this content again at each start.
     pub fn with_file(mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>) -> Self {
         self.mounts

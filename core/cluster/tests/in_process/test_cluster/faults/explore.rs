@@ -2,8 +2,10 @@
 
 mod actors;
 mod derived;
+mod inputs;
 mod naming;
 mod operator;
+mod races;
 mod refusals;
 mod survivors;
 mod unready;

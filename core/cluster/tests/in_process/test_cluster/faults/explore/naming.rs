@@ -66,7 +66,26 @@ fn two_bugs_that_damage_one_object_have_two_names_with_any_seed_and_limit() {
     assert_eq!(names(&explorer(1, blocks, 1).try_run().unwrap()), expected);
 
     let short = explorer(2, blocks, 1).with_max_runs(1).try_run().unwrap();
-    assert_eq!(names(&short), expected[..1]);
+    assert!(
+        matches!(names(&short)[..], [name] if expected.contains(&name)),
+        "{short}"
+    );
+}
+
+#[test]
+fn limited_search_repeats_its_runs_with_one_seed_and_makes_others_with_another() {
+    let tried = |seed| {
+        let blocks: Blocks = &[&["a"], &["b"], &["c"], &["d"], &["e"], &["f"], &["g"]];
+        let report = explorer(seed, blocks, 1)
+            .with_max_runs(1)
+            .try_run()
+            .unwrap();
+        report.findings()[0].steps().to_vec()
+    };
+    assert_eq!(tried(1), ["op: fail create configmaps #1"]);
+    let second = tried(2);
+    assert_eq!(tried(2), second);
+    assert!((3..6).any(|seed| tried(seed) != second));
 }
 
 #[test]
