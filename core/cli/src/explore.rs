@@ -5,6 +5,8 @@
 
 mod api;
 mod certificates;
+mod chainsaw;
+mod command;
 mod document;
 mod generations;
 mod hints;
@@ -21,14 +23,16 @@ mod program;
 mod report;
 mod scenario;
 mod settings;
+mod shell;
 mod steps;
+mod words;
 mod workload;
 
 use crate::{Context, Outcome, args::explore::Explore, machine::shutdown_signal, output::outln};
 use hints::Hints;
 use junit::{Status, Suite};
 use luthier_env::{Cancel, Env, lock};
-use luthier_testing::{Builder, Exploration, Explorer, TestCluster};
+use luthier_testing::{Builder, DisturbanceSet, Exploration, Explorer, TestCluster};
 use program::{Mode, Program};
 use report::Reporter;
 use scenario::Scenario;
@@ -135,7 +139,11 @@ impl Command {
             return Err("--program-log needs one scenario; choose it with --test".into());
         }
         self.write_log("")?;
-        Ok((scenarios, Program::new(&self.flags)?))
+        let program = Program::new(&self.flags)?;
+        if let Some(command) = scenarios.iter().flat_map(Scenario::commands).next() {
+            program::check_shell().context(format!("{}: a command needs bash", command.place))?;
+        }
+        Ok((scenarios, program))
     }
 
     /// Searches one scenario, and prints its report.
@@ -145,7 +153,7 @@ impl Command {
         program: &Program,
         budget: Option<Duration>,
     ) -> Outcome<(Verdict, Suite)> {
-        let mut head = report::head(scenario, &self.flags.program[0], &program.mode);
+        let mut head = report::head(scenario, &self.flags.program[0], program);
         head.extend(
             report::unread_settings(scenario, &self.flags.scenario).map(|text| ("note", text)),
         );
@@ -259,10 +267,10 @@ impl Command {
         budget: Option<Duration>,
     ) -> Explorer {
         let played = scenario.clone();
-        let main = program.main.clone();
+        let operator = program.clone();
         let mut explorer = self
             .cluster(scenario, &program.mode)
-            .explore(async move |cluster| player::play(&cluster, &played, &main).await)
+            .explore(async move |cluster| player::play(&cluster, &played, &operator).await)
             .with_tolerated_refusals()
             .with_stop(self.stop.clone());
         for field in &scenario.settings.fixed_fields {
@@ -280,7 +288,12 @@ impl Command {
             return explorer.replay(Vec::<String>::new());
         }
         if !flags.disturbances.is_empty() {
-            explorer = explorer.with_disturbances(flags.disturbances.iter().copied());
+            explorer = explorer
+                .with_disturbance_set(DisturbanceSet::V2)
+                .with_disturbances(flags.disturbances.iter().copied());
+        }
+        if let Some(set) = flags.disturbance_set {
+            explorer = explorer.with_disturbance_set(set);
         }
         if let Some(budget) = budget {
             explorer = explorer.with_time_budget(budget);

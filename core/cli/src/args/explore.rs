@@ -3,7 +3,7 @@
 use super::positive_duration;
 use clap::{Args, ValueEnum};
 use luthier_apimachinery::name::is_label;
-use luthier_testing::Disturbance;
+use luthier_testing::{Disturbance, DisturbanceSet};
 use std::{fmt, num::NonZero, path::PathBuf, time::Duration};
 
 #[derive(Args, Debug)]
@@ -36,7 +36,8 @@ pub(crate) struct Explore {
     /// or else an administrator]
     #[arg(long, value_name = "NAME", value_parser = account, help_heading = "Scenario")]
     pub(crate) service_account: Option<Account>,
-    /// Variable for the program, in addition to those of its Deployment; repeatable
+    /// Variable for the steps' commands and for the program, in addition to those of its
+    /// Deployment; repeatable
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable, help_heading = "Scenario")]
     pub(crate) env: Vec<(String, String)>,
 
@@ -58,6 +59,9 @@ pub(crate) struct Explore {
         help_heading = "Search"
     )]
     pub(crate) disturbances: Vec<Disturbance>,
+    /// Set of disturbances; v2 has more kinds, and also varies objects without a spec [default: `v1`, and `v2` with --disturbances]
+    #[arg(long, value_name = "SET", help_heading = "Search")]
+    pub(crate) disturbance_set: Option<DisturbanceSet>,
     /// Seed of all random choices
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Search")]
     pub(crate) seed: u64,
@@ -67,6 +71,10 @@ pub(crate) struct Explore {
     /// The clock of the program
     #[arg(long, value_enum, value_name = "CLOCK", default_value_t = Clock::Auto, help_heading = "Search")]
     pub(crate) time: Clock,
+    /// Run without namespaces, as an unprivileged container requires. The program and the steps'
+    /// commands can then read and change your files
+    #[arg(long, help_heading = "Search")]
+    pub(crate) no_sandbox: bool,
     /// In real time, how long the operator may take to recover from a disturbance [default: `20s`]
     #[arg(long, value_name = "TIME", value_parser = positive_duration, help_heading = "Search")]
     pub(crate) patience: Option<Duration>,
@@ -143,9 +151,13 @@ pub(crate) fn ignored_field(text: &str) -> Result<KindField, &'static str> {
 }
 
 pub(crate) fn fixed_field(text: &str) -> Result<KindField, &'static str> {
+    let is_varied =
+        |name: &str| !matches!(name, "" | "apiVersion" | "kind" | "metadata" | "status");
     match ignored_field(text) {
-        Ok(field) if field.pointer.split('/').nth(1) == Some("spec") => Ok(field),
-        _ => Err("expected a kind and a pointer into its spec, such as Database:/spec/storage"),
+        Ok(field) if field.pointer.split('/').nth(1).is_some_and(is_varied) => Ok(field),
+        _ => Err(
+            "expected a kind and a pointer outside metadata and status, such as Database:/spec/storage",
+        ),
     }
 }
 

@@ -52,6 +52,9 @@ impl Hints {
         let scenario = quoted(&flags.scenario.to_string_lossy());
         let mut before_steps = format!("{} explore {scenario}", quoted(luthier));
         before_steps.extend(settings.iter().map(|(name, values)| repeated(name, values)));
+        if flags.no_sandbox {
+            before_steps += " --no-sandbox";
+        }
         Self {
             before_steps,
             program: command_line(&flags.program),

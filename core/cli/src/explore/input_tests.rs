@@ -91,7 +91,7 @@ fn written_null_removes_a_whole_section_and_a_blank_key_does_not() {
 #[test]
 fn all_problems_are_reported_at_once_with_file_and_line() {
     let step = format!(
-        "\u{feff}# a comment\n---\n---\n{}---\n{STEP}commands:\n- script: ls\n",
+        "\u{feff}# a comment\n---\n---\n{}---\n{STEP}commands:\n- background: true\n  script: ls\n",
         map("a")
     );
     let delete = format!("{STEP}delete:\n- apiVersion: v1\n  kind: Pod\n  metadata: {{ name: a }}");
@@ -121,7 +121,7 @@ fn all_problems_are_reported_at_once_with_file_and_line() {
         "luthier.yaml:4: sendHex: \"abc\": expected pairs",
         "luthier.yaml:3: db: expected NAME:PORT",
         "luthier.yaml:5: fixed: ",
-        "00-run.yaml:10: commands: not supported",
+        "00-run.yaml:11: background: not supported",
         "01-delete.yaml:6: metadata: unknown field",
         "02-assert.yaml:3: assertAll: not supported",
         "03-a.gotmpl.yaml:1: templates are not supported",
@@ -131,6 +131,89 @@ fn all_problems_are_reported_at_once_with_file_and_line() {
     ];
     for (line, start) in error.lines().zip(expected) {
         assert!(line.starts_with(start), "expected {start} in:\n{error}");
+    }
+}
+
+#[test]
+fn folder_with_an_object_of_chainsaw_is_refused_with_file_and_line() {
+    let test = "# a test\napiVersion: chainsaw.kyverno.io/v1alpha1\nkind: Test";
+    let step = map("a");
+    for (steps, file, text, line) in [
+        ("00-a.yaml", "chainsaw-test.yaml", test, 2),
+        ("00-a.yaml", "chainsaw-test.yml", "[", 1),
+        ("00-a.yaml", "renamed.yaml", test, 2),
+        ("00-a.yaml", "01-test.yaml", test, 2),
+        ("one/00-a.yaml", ".chainsaw.yaml", test, 2),
+        ("one/00-a.yaml", "two/deep/chainsaw-test.yaml", test, 2),
+    ] {
+        let error = read(&[(steps, &step), (file, text)], "-- op")
+            .err()
+            .unwrap();
+        assert!(
+            error.starts_with(&format!("{file}:{line}: Chainsaw")),
+            "{error}"
+        );
+    }
+
+    let mixed = [("one/00-a.yaml", &*step), ("two/chainsaw-test.yaml", test)];
+    assert_eq!(read(&mixed, "--test one -- op").unwrap().len(), 1);
+}
+
+#[test]
+fn command_gets_the_namespace_unless_it_names_one() {
+    let step = format!(
+        "{STEP}commands:
+- {{ command: 'ls $A', namespaced: true }}
+- {{ command: 'ls -n x$NAMESPACE', namespaced: true }}
+- script: ls $B"
+    );
+    let scenario = read(&[("00-a.yaml", &step)], "-n ns -e A=a -- op")
+        .unwrap()
+        .remove(0);
+
+    let lines = Vec::from_iter(scenario.commands().map(|it| it.words.join(" ")));
+    assert_eq!(lines, ["ls a --namespace ns", "ls -n xns", "sh -c ls $B"]);
+}
+
+#[test]
+fn command_that_cannot_be_honoured_is_refused_with_file_and_line() {
+    for (kind, command, expected) in [
+        (
+            "TestStep",
+            "command: ls, script: ls",
+            "commands: expected either",
+        ),
+        (
+            "TestStep",
+            "script: ls, namespaced: true",
+            "namespaced: not allowed",
+        ),
+        ("TestStep", "script: ls, output: x", "output: unknown field"),
+        (
+            "TestStep",
+            "command: ls $HOME",
+            "command: \"ls $HOME\": $HOME is not set",
+        ),
+        (
+            "TestStep",
+            "command: ./absent, ignoreFailure: true",
+            "command: cannot find",
+        ),
+        (
+            "TestAssert",
+            "script: ls, ignoreFailure: true",
+            "ignoreFailure: unknown field",
+        ),
+    ] {
+        let step = format!(
+            "{}commands:\n- {{ {command} }}",
+            STEP.replace("TestStep", kind)
+        );
+        let error = read(&[("00-a.yaml", &step)], "-- op").err().unwrap();
+        assert!(
+            error.starts_with(&format!("00-a.yaml:4: {expected}")),
+            "{error}"
+        );
     }
 }
 

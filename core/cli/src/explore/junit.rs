@@ -34,6 +34,7 @@ impl Status {
 
 pub(super) fn render(suites: &[Suite]) -> String {
     let mut xml = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n".to_owned();
+    // junit-10.xsd, the schema of Jenkins' xUnit plugin, allows `skipped` only on a single suite.
     xml += &format!("<testsuites name=\"luthier explore\" {}>\n", totals(suites));
     xml.extend(suites.iter().map(render_suite));
     xml + "</testsuites>\n"
@@ -42,7 +43,9 @@ pub(super) fn render(suites: &[Suite]) -> String {
 fn render_suite(suite: &Suite) -> String {
     let name = escaped(&suite.name);
     let totals = totals(std::slice::from_ref(suite));
-    let mut xml = format!("  <testsuite name=\"{name}\" {totals}>\n    <properties>\n");
+    let skipped = count(std::slice::from_ref(suite), "skipped");
+    let mut xml =
+        format!("  <testsuite name=\"{name}\" {totals} skipped=\"{skipped}\">\n    <properties>\n");
     for (key, value) in &suite.properties {
         xml += &format!(
             "      <property name=\"{key}\" value=\"{}\"/>\n",
@@ -67,18 +70,21 @@ fn render_suite(suite: &Suite) -> String {
     xml + "  </testsuite>\n"
 }
 
+/// Returns the attributes that suites and their root have in common.
 fn totals(suites: &[Suite]) -> String {
-    let cases = || suites.iter().flat_map(|suite| &suite.cases);
-    let [failures, errors, skipped] = ["failure", "error", "skipped"].map(|wanted| {
-        let elements = cases().filter_map(|(_, status)| status.element());
-        elements.filter(|(tag, _)| *tag == wanted).count()
-    });
+    let tests: usize = suites.iter().map(|suite| suite.cases.len()).sum();
+    let [failures, errors] = ["failure", "error"].map(|element| count(suites, element));
     let time: Duration = suites.iter().map(|suite| suite.time).sum();
     format!(
-        r#"tests="{}" failures="{failures}" errors="{errors}" skipped="{skipped}" time="{:.3}""#,
-        cases().count(),
+        r#"tests="{tests}" failures="{failures}" errors="{errors}" time="{:.3}""#,
         time.as_secs_f64()
     )
+}
+
+fn count(suites: &[Suite], element: &str) -> usize {
+    let cases = suites.iter().flat_map(|suite| &suite.cases);
+    let elements = cases.filter_map(|(_, status)| status.element());
+    elements.filter(|(tag, _)| *tag == element).count()
 }
 
 /// Escapes markup, and replaces the characters that XML 1.0 forbids, as in a colored log.
@@ -118,7 +124,9 @@ mod tests {
             output: String::new(),
         }]);
 
-        let head = r#"name="a&amp;b" tests="2" failures="1" errors="0" skipped="0" time="1.500">"#;
+        let root = r#"name="luthier explore" tests="2" failures="1" errors="0" time="1.500">"#;
+        assert!(xml.contains(root), "{xml}");
+        let head = r#"name="a&amp;b" tests="2" failures="1" errors="0" time="1.500" skipped="0">"#;
         assert!(xml.contains(head), "{xml}");
         assert!(
             xml.contains(r#"<failure message="&lt;&quot;x&quot;&gt;">"#),

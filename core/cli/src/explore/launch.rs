@@ -3,6 +3,7 @@
 use super::{
     api::{Api, Attempt, Obstacle},
     object::Object,
+    program::Program,
     scenario::Scenario,
     settings::Overrides,
     workload::account_of,
@@ -11,7 +12,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secret};
 use kube::{ResourceExt, api::ListParams};
 use luthier_kubelet::{References, environment};
 use luthier_sim::interposition::POD_ADDRESS;
-use luthier_testing::{Identity, Main, PodOptions, Process, TestCluster};
+use luthier_testing::{Identity, PodOptions, Process, TestCluster};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, net::Ipv4Addr, path::Path, sync::Arc, time::Duration};
 
@@ -64,12 +65,13 @@ impl Launch {
         Ok(launch)
     }
 
-    pub(super) fn start(self, cluster: &TestCluster, name: &str, program: Main) -> Process {
-        let mut program = program.with_args(self.args);
+    pub(super) fn start(self, cluster: &TestCluster, name: &str, program: &Program) -> Process {
+        let mut main = program.main.clone().with_args(self.args);
         for (name, value) in &self.env {
-            program = program.with_env(name, value);
+            main = main.with_env(name, value);
         }
-        cluster.process_pod(name, self.identity, program, self.pod)
+        let pod = program.isolation.pod_options(self.pod);
+        cluster.process_pod(name, self.identity, main, pod)
     }
 
     /// Sets the variables and arguments by the kubelet's rules.

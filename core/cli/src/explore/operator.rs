@@ -4,9 +4,10 @@ use super::{
     api::{Api, Attempt, Obstacle},
     launch::Launch,
     object::Object,
+    program::Program,
     scenario::Scenario,
 };
-use luthier_testing::{Main, Process, TestCluster};
+use luthier_testing::{Process, TestCluster};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ const START_QUIET_TIME: Duration = Duration::from_millis(250);
 pub(super) struct Operator<'a> {
     cluster: &'a TestCluster,
     scenario: &'a Scenario,
-    program: &'a Main,
+    program: &'a Program,
     state: State,
     /// The number of processes so far, each of which needs a name of its own.
     processes: usize,
@@ -35,7 +36,11 @@ enum State {
 }
 
 impl<'a> Operator<'a> {
-    pub(super) fn new(cluster: &'a TestCluster, scenario: &'a Scenario, program: &'a Main) -> Self {
+    pub(super) fn new(
+        cluster: &'a TestCluster,
+        scenario: &'a Scenario,
+        program: &'a Program,
+    ) -> Self {
         let reason = "its manifests are being applied".to_owned();
         Self {
             cluster,
@@ -114,7 +119,7 @@ impl<'a> Operator<'a> {
             1 => PROCESS_NAME.to_owned(),
             number => format!("{PROCESS_NAME}-{number}"),
         };
-        let process = launch.start(self.cluster, &name, self.program.clone());
+        let process = launch.start(self.cluster, &name, self.program);
         process.restart_on_exit();
         let template = wanted.clone();
         self.set_state(State::Running { process, template });

@@ -5,14 +5,17 @@
 use super::{
     api::{Api, Attempt, Obstacle},
     certificates,
+    command::Command,
     generations::shifted_to,
     matching::mismatch,
     object::{Object, group_of},
     operator::Operator,
+    program::Program,
     scenario::Scenario,
+    shell::Shell,
     steps::Step,
 };
-use luthier_testing::{Main, Result, TestCluster};
+use luthier_testing::{Result, TestCluster};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,7 +27,7 @@ const MAX_EXTRA_PAUSE: Duration = Duration::from_secs(10);
 const IMAGE_UID: u32 = 65532;
 
 /// Runs `scenario` in `cluster`, with `program` as its operator.
-pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &Main) -> Result {
+pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &Program) -> Result {
     let settings = &scenario.settings;
     cluster.refuse_outside_hosts();
     cluster.image("*").user(IMAGE_UID);
@@ -40,9 +43,14 @@ pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &M
         scenario,
         api: Api::new(cluster.client(), settings.namespace()),
         operator: Operator::new(cluster, scenario, program),
+        shell: Shell::new(cluster, program.isolation),
         timeout: None,
+        has_failed_command: false,
     };
     player.install().await?;
+    for command in &settings.commands {
+        player.reach(Goal::Ran(command)).await?;
+    }
 
     // Many operators end at once without their definitions, which the first step may hold.
     let mut first_objects = scenario.steps.iter().take(1).flat_map(|step| &step.apply);
@@ -62,6 +70,7 @@ enum Goal<'a> {
     Deleted(&'a Object),
     /// No object that was deleted by this pattern is left.
     Gone(&'a Object),
+    Ran(&'a Command),
     Asserted(&'a Step),
     /// The program agrees with its Deployment, or cannot start yet.
     OperatorUpdated,
@@ -74,14 +83,15 @@ impl Goal<'_> {
         match self {
             Self::Written(object) => format!("{object} to be applied"),
             Self::Deleted(object) | Self::Gone(object) => format!("{object} to be gone"),
+            Self::Ran(command) => format!("{command} to succeed"),
             Self::Asserted(step) => {
-                let mut subjects = Vec::from_iter(
-                    step.assert
-                        .iter()
-                        .chain(&step.errors)
-                        .take(2)
-                        .map(Object::to_string),
-                );
+                let objects = step
+                    .assert
+                    .iter()
+                    .chain(&step.errors)
+                    .map(Object::to_string);
+                let commands = step.assert_commands.iter().map(Command::to_string);
+                let mut subjects = Vec::from_iter(objects.chain(commands).take(2));
                 if let Some(second) = subjects.get_mut(1) {
                     *second = "others".to_owned();
                 }
@@ -101,8 +111,11 @@ struct Player<'a> {
     scenario: &'a Scenario,
     api: Api,
     operator: Operator<'a>,
+    shell: Shell<'a>,
     /// The timeout that the user gave the current step.
     timeout: Option<Duration>,
+    /// Whether the last attempt ended with the failure of a command.
+    has_failed_command: bool,
 }
 
 impl Player<'_> {
@@ -156,6 +169,9 @@ impl Player<'_> {
                 self.reach(goal(pattern)).await?;
             }
         }
+        for command in &step.commands {
+            self.reach(Goal::Ran(command)).await?;
+        }
         for object in &step.apply {
             self.issue_certificate(object, settings.namespace()).await?;
             if !self.is_left_out(&object.value) {
@@ -198,7 +214,10 @@ impl Player<'_> {
                 let waited = cluster.env().now() - started;
                 // The last polls are frequent again, so that none of the timeout is lost.
                 let left = cluster.timeout().saturating_sub(waited);
-                if cluster.is_disturbed() && waited > FAST_POLL_TIME {
+                if self.has_failed_command {
+                    // Each attempt costs real time, so the pauses double.
+                    cluster.sleep(waited.min(left * 3 / 4)).await;
+                } else if cluster.is_disturbed() && waited > FAST_POLL_TIME {
                     cluster
                         .sleep(MAX_EXTRA_PAUSE.min(waited.min(left) / 10))
                         .await;
@@ -225,12 +244,20 @@ impl Player<'_> {
 
     async fn attempt(&mut self, goal: Goal<'_>) -> Attempt {
         let api = &mut self.api;
+        self.has_failed_command = false;
         match goal {
             Goal::Written(object) => api.write(object).await.map_err(|it| it.about(object)),
             Goal::Deleted(pattern) => api.delete(pattern).await.map_err(|it| it.about(pattern)),
             Goal::Gone(pattern) => check_gone(api, pattern)
                 .await
                 .map_err(|it| it.about(pattern)),
+            Goal::Ran(command) => {
+                let outcome = self
+                    .shell
+                    .act(command, self.scenario.settings.timeout)
+                    .await;
+                outcome.inspect_err(|_| self.has_failed_command = true)
+            }
             Goal::Asserted(step) => {
                 let is_disturbed = self.cluster.is_disturbed();
                 for pattern in &step.assert {
@@ -242,6 +269,10 @@ impl Player<'_> {
                     check_no_match(api, pattern, is_disturbed)
                         .await
                         .map_err(|it| it.about(pattern))?;
+                }
+                for command in &step.assert_commands {
+                    let outcome = self.shell.check(command, self.timeout).await;
+                    outcome.inspect_err(|_| self.has_failed_command = true)?;
                 }
                 Ok(())
             }

@@ -1,18 +1,41 @@
-//! The operator's program, and the clock that it can run by.
+//! The operator's program, the clock that it can run by, and its isolation.
 
 use crate::{
     Context, Failure, Outcome,
     args::explore::{Clock, Explore},
 };
 use luthier_sim::interposition::{check_sandbox, check_virtual_time};
-use luthier_testing::Main;
-use std::{error::Error, fmt, io, path::Path};
+use luthier_testing::{Main, PodOptions};
+use std::{
+    error::Error,
+    fmt, io,
+    path::{self, Path},
+};
 
+const SHELL: &str = "bash";
+/// The script of the shell that has the hooks. A second command keeps it from using `exec`.
+const OUTER_SCRIPT: &str = r#""$BASH" "$@"; exit"#;
+/// The script of its child. The clock of a run stands still while a subprocess sleeps, unless that
+/// has a connection, so this shell holds one for as long as the program runs.
+const INNER_SCRIPT: &str = r#"exec {api}<>"/dev/tcp/$KUBERNETES_SERVICE_HOST/$KUBERNETES_SERVICE_PORT" && (exec -- "$@" {api}>&-); exit"#;
+const WITHOUT_SANDBOX: &str = "To search without the sandbox, as in a container that holds nothing of value, add --no-sandbox";
+
+#[derive(Clone)]
 pub(super) struct Program {
     pub(super) main: Main,
     pub(super) mode: Mode,
+    pub(super) isolation: Isolation,
 }
 
+/// The means that keep the program and the steps' commands from the machine.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Isolation {
+    Sandbox,
+    /// Without namespaces, only the hooks and their seccomp filter remain.
+    Hooks,
+}
+
+#[derive(Clone)]
 pub(super) enum Mode {
     Virtual,
     Real { reason: String },
@@ -33,10 +56,85 @@ impl Program {
             },
             (Ok(()), _) => Mode::Virtual,
         };
-        check_sandbox().map_err(with_remedy)?;
-        let main = Main::executable(path).with_sandbox();
-        Ok(Self { main, mode })
+
+        let isolation = if flags.no_sandbox {
+            Isolation::Hooks
+        } else {
+            check_sandbox()
+                .map_err(|error| format!("{}\n{WITHOUT_SANDBOX}", with_remedy(error)))?;
+            Isolation::Sandbox
+        };
+        let main = match (&mode, isolation) {
+            (Mode::Real { .. }, Isolation::Hooks) => {
+                check_shell().context("--no-sandbox needs bash in real time")?;
+                let has_folder = flags.program[0].contains('/');
+                let program = if has_folder {
+                    path::absolute(path)?
+                } else {
+                    path.to_owned()
+                };
+                as_subprocess(&[program.to_string_lossy().into_owned()])
+            }
+            _ => Main::executable(path),
+        };
+        Ok(Self {
+            main: isolation.confine(main),
+            mode,
+            isolation,
+        })
     }
+
+    /// Returns the protections that are missing, and what a search therefore leaves untested.
+    pub(super) fn caveats(&self) -> Vec<&'static str> {
+        let unprotected = "there is no sandbox: the program and the commands get none of your \
+            variables and no network, but can read and change your files, credentials included, \
+            and signal your processes. Runs may share /tmp";
+        let untested = match self.mode {
+            Mode::Virtual => {
+                "without the sandbox, a subprocess of the program may not find the files of its \
+                 account and volumes"
+            }
+            Mode::Real { .. } => {
+                "in real time without the sandbox, the program cannot listen or resolve names, and \
+                 may not find the files of its account and volumes. Its webhooks and the replies \
+                 under `hosts` are not tested"
+            }
+        };
+        match self.isolation {
+            Isolation::Sandbox => vec![],
+            Isolation::Hooks => vec![unprotected, untested],
+        }
+    }
+}
+
+impl Isolation {
+    pub(super) fn confine(self, main: Main) -> Main {
+        match self {
+            Self::Sandbox => main.with_sandbox(),
+            Self::Hooks => main,
+        }
+    }
+
+    pub(super) fn pod_options(self, options: PodOptions) -> PodOptions {
+        match self {
+            Self::Sandbox => options,
+            Self::Hooks => options.with_hooks_in_real_time(),
+        }
+    }
+}
+
+/// Checks that this machine has the shell of [`as_subprocess`].
+pub(super) fn check_shell() -> Outcome {
+    Ok(check_virtual_time(Path::new(SHELL))?)
+}
+
+/// Returns a shell that runs `words` as a subprocess, which may be any program. That has the real
+/// clock, the run's clock follows it, and its connections lead to the run even without a sandbox.
+pub(super) fn as_subprocess(words: &[String]) -> Main {
+    Main::executable(SHELL)
+        .with_args(["--norc", "-c", OUTER_SCRIPT, SHELL])
+        .with_args(["--norc", "-c", INNER_SCRIPT, SHELL])
+        .with_args(words)
 }
 
 /// Names the sysctl or the AppArmor profile that forbids the sandbox.

@@ -3,7 +3,7 @@
 use super::{
     hints::{Hints, command_line},
     junit::Status,
-    program::Mode,
+    program::Program,
     scenario::Scenario,
     settings::FILE_NAMES,
 };
@@ -134,11 +134,15 @@ pub(super) fn note(line: &str) {
 }
 
 /// Returns the facts that the report starts with, each with its label.
-pub(super) fn head(scenario: &Scenario, program: &str, mode: &Mode) -> Vec<(&'static str, String)> {
+pub(super) fn head(
+    scenario: &Scenario,
+    path: &str,
+    program: &Program,
+) -> Vec<(&'static str, String)> {
     let overrides = &scenario.settings.operator;
     let workload = scenario.workload.as_ref();
     let args = overrides.args.as_ref().or(workload.map(|it| &it.args));
-    let words = [vec![program.to_owned()], args.cloned().unwrap_or_default()].concat();
+    let words = [vec![path.to_owned()], args.cloned().unwrap_or_default()].concat();
     let account = match (&overrides.account, workload) {
         (Some(account), _) => account.to_string(),
         (None, Some(it)) => format!("{}/{}", it.reference.namespace_or(""), it.account),
@@ -158,7 +162,13 @@ pub(super) fn head(scenario: &Scenario, program: &str, mode: &Mode) -> Vec<(&'st
             format!("container {} of {}", it.container, it.reference),
         )
     }));
-    lines.extend([("account", account), ("mode", mode.to_string())]);
+    lines.extend([("account", account), ("mode", program.mode.to_string())]);
+    lines.extend(
+        program
+            .caveats()
+            .into_iter()
+            .map(|it| ("note", it.to_owned())),
+    );
     for container in workload.iter().flat_map(|it| &it.others) {
         lines.push((
             "note",

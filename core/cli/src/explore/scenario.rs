@@ -1,10 +1,11 @@
 //! Finds and reads the scenarios that the command line names, with their manifests.
 
 use super::{
-    certificates,
+    certificates, chainsaw,
+    command::{Command, Context},
     document::{self, Problems, entries, file_name},
     hosts::Unanswered,
-    object::Object,
+    object::{Object, group_of},
     settings::{FILE_NAMES, SUITE_FILE_NAME, Settings, Source},
     steps::{self, Step, is_manifest, split_number},
     workload::{self, Workload, Written},
@@ -44,7 +45,7 @@ type Rendered = BTreeMap<Source, Option<Arc<Installation>>>;
 /// Reads the scenarios. The error has a line for each problem.
 pub(super) fn read_all(flags: &Explore) -> Outcome<Vec<Scenario>> {
     let problems = Problems::default();
-    let mut found = find(&flags.scenario, &problems);
+    let mut found = find(flags, &problems);
     if found.is_empty() && problems.is_empty() {
         problems.add(flags.scenario.display(), EXPECTED);
     }
@@ -53,9 +54,19 @@ pub(super) fn read_all(flags: &Explore) -> Outcome<Vec<Scenario>> {
     let mut rendered = Rendered::new();
     let mut scenarios = vec![];
     for (folder, mut settings) in found {
+        if let Some(place) = chainsaw::find_below(&folder) {
+            problems.add(place, chainsaw::REFUSAL);
+            continue;
+        }
         settings.add_folder(&folder, &problems);
         settings.add_flags(flags);
-        scenarios.push(Scenario::read(folder, settings, &mut rendered, &problems));
+        scenarios.push(Scenario::read(
+            folder,
+            settings,
+            flags,
+            &mut rendered,
+            &problems,
+        ));
     }
 
     // With a file missing, these would only report consequences.
@@ -77,9 +88,10 @@ pub(super) fn read_all(flags: &Explore) -> Outcome<Vec<Scenario>> {
     }
 }
 
-/// Returns the folder of each scenario at `path`, with the settings that it inherits.
-fn find(path: &Path, problems: &Problems) -> Vec<(PathBuf, Settings)> {
-    let path: PathBuf = path.components().collect();
+/// Returns the folder of each scenario, with the settings that it inherits. A test of Chainsaw
+/// counts as one, so that it is refused and not left out.
+fn find(flags: &Explore, problems: &Problems) -> Vec<(PathBuf, Settings)> {
+    let path: PathBuf = flags.scenario.components().collect();
     let (folder, suite_file) = if path.is_file() {
         let parent = path.parent().filter(|it| *it != Path::new(""));
         (parent.unwrap_or(Path::new(".")), path.clone())
@@ -92,15 +104,19 @@ fn find(path: &Path, problems: &Problems) -> Vec<(PathBuf, Settings)> {
     if suite_file.is_file() {
         for document in document::read(&suite_file, problems) {
             let suite = document.root(problems);
+            if group_of(suite.value) == chainsaw::GROUP {
+                suite.refuse(chainsaw::REFUSAL);
+                return vec![];
+            }
             if suite.value["kind"] != "TestSuite" {
                 suite.refuse(EXPECTED);
                 return vec![];
             }
-            parents.extend(settings.add_suite(&suite, folder));
+            parents.extend(settings.add_suite(&suite, folder, flags));
         }
     }
     if parents.is_empty() {
-        if has_steps(folder, problems) {
+        if has_steps(folder, problems) || chainsaw::find_in(folder).is_some() {
             return vec![(folder.to_owned(), settings)];
         }
         parents.push(folder.to_owned());
@@ -113,8 +129,13 @@ fn find(path: &Path, problems: &Problems) -> Vec<(PathBuf, Settings)> {
         if parent != folder {
             settings.add_folder(&parent, problems);
         }
+        if let Some(place) = chainsaw::find_in(&parent) {
+            problems.add(place, chainsaw::REFUSAL);
+        }
         let mut folders = entries(&parent, problems);
-        folders.retain(|it| it.is_dir() && has_steps(it, problems));
+        folders.retain(|it| {
+            it.is_dir() && (has_steps(it, problems) || chainsaw::find_below(it).is_some())
+        });
         found.extend(folders.into_iter().map(|it| (it, settings.clone())));
     }
     found
@@ -181,13 +202,21 @@ impl Scenario {
             .any(|it| certificates::is_definition(it.object))
     }
 
+    pub(super) fn commands(&self) -> impl Iterator<Item = &Command> {
+        let of_steps = self.steps.iter().flat_map(Step::all_commands);
+        self.settings.commands.iter().chain(of_steps)
+    }
+
+    /// A command may write any kind. The search refuses a fixed field that fits no object.
     fn writes_kind(&self, kind: &str) -> bool {
-        self.written().any(|it| it.object.kind() == kind)
+        let has_actions = self.steps.iter().any(|step| !step.commands.is_empty());
+        has_actions || self.written().any(|it| it.object.kind() == kind)
     }
 
     fn read(
         folder: PathBuf,
         settings: Settings,
+        flags: &Explore,
         rendered: &mut Rendered,
         problems: &Problems,
     ) -> Self {
@@ -200,7 +229,9 @@ impl Scenario {
             install.extend(entry.or_insert_with_key(|it| render(it, problems)).clone());
         }
 
-        let (steps, mut unused_files) = steps::read(&folder, &settings.ignored_files, problems);
+        let context = Context::new(&folder, settings.namespace(), &flags.env);
+        let (steps, mut unused_files) =
+            steps::read(&folder, &settings.ignored_files, &context, problems);
         let sources = settings
             .install
             .iter()
@@ -213,6 +244,8 @@ impl Scenario {
                 .map(str::to_owned),
         );
         unused_files.retain(|file| !used.contains(&file_name(file)));
+        let commands = Vec::from_iter(steps.iter().flat_map(Step::all_commands));
+        unused_files.retain(|file| !commands.iter().any(|it| it.mentions(&file_name(file))));
         // A JSON file without a number is likelier the body of a reply than a misnamed step.
         unused_files.retain(|file| !is_manifest(file) || file.extension() != Some("json".as_ref()));
         Self {
@@ -230,7 +263,7 @@ impl Scenario {
     fn complete(&mut self, program: &str, problems: &Problems) {
         let place = self.folder.display();
         if self.steps.iter().all(Step::is_empty) {
-            problems.add(&place, "its steps hold no objects");
+            problems.add(&place, "its steps hold no objects and no commands");
         }
         if self.settings.nodes == Some(0) && !self.settings.images.is_empty() {
             problems.add(&place, "`images` needs a node, and `nodes` is 0");

@@ -2,9 +2,10 @@
 //! replaces single values, and adds to lists.
 
 use super::{
+    command::{Command, Context},
     document::{self, Field, Problems},
     hosts::{self, Host},
-    steps::{NO_COMMANDS, check_fields, timeout},
+    steps::{check_fields, timeout},
 };
 use crate::args::{
     explore::{self as args, Account, Explore, KindField},
@@ -31,7 +32,8 @@ const FIELDS: [&str; 10] = [
     "fixed",
     "accept",
 ];
-const SUITE_FIELDS: [&str; 7] = [
+const SUITE_FIELDS: [&str; 8] = [
+    "commands",
     "testDirs",
     "crdDir",
     "manifestDirs",
@@ -73,6 +75,8 @@ pub(super) struct Settings {
     pub(super) fixed_fields: Vec<KindField>,
     pub(super) accepted: Vec<String>,
     pub(super) ignored_files: Vec<String>,
+    /// The commands of the TestSuite, which follow the installation in each run.
+    pub(super) commands: Vec<Command>,
 }
 
 /// A file, folder, kustomization or chart to install.
@@ -112,9 +116,17 @@ impl Settings {
     }
 
     /// Adds kuttl's TestSuite, and returns its folders of scenarios.
-    pub(super) fn add_suite(&mut self, suite: &Field<'_>, folder: &Path) -> Vec<PathBuf> {
+    pub(super) fn add_suite(
+        &mut self,
+        suite: &Field<'_>,
+        folder: &Path,
+        flags: &Explore,
+    ) -> Vec<PathBuf> {
         let known = [&SUITE_FIELDS[..], &HARMLESS_SUITE_FIELDS].concat();
-        check_fields(suite, &known, &[("commands", NO_COMMANDS)]);
+        check_fields(suite, &known, &[]);
+        // kuttl gives these commands `default`, whatever namespace the suite has.
+        let context = Context::new(folder, "default", &flags.env);
+        self.commands = context.read_actions(&suite.get("commands"));
 
         // kuttl's paths start at the working directory, which is usually that of the file.
         let path_of = |item: &Field<'_>| {

@@ -4,6 +4,8 @@
 //! `pkg/apis/testharness/v1beta1/test_types.go`.
 
 use super::{
+    chainsaw,
+    command::{Command, Context},
     document::{self, Field, Problems, entries, file_name},
     matching::matches_wildcards,
     object::Object,
@@ -16,9 +18,7 @@ use std::{
     time::Duration,
 };
 
-pub(super) const NO_COMMANDS: &str = "not supported, since a search runs no commands; write the \
-    objects into a step, or list them under `install` in luthier.yaml";
-const NO_SCRIPTS: &str = "not supported; write the expected fields as a partial object";
+const NO_EXPRESSIONS: &str = "not supported; write the expected fields as a partial object";
 const ONE_CLUSTER: &str = "not supported, since a run has one cluster";
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
@@ -30,9 +30,11 @@ const KUTTL_KINDS: [&str; 4] = ["TestStep", "TestAssert", "TestFile", "TestSuite
 pub(super) struct Step {
     pub(super) number: u64,
     pub(super) delete: Vec<Object>,
+    pub(super) commands: Vec<Command>,
     pub(super) apply: Vec<Object>,
     pub(super) assert: Vec<Object>,
     pub(super) errors: Vec<Object>,
+    pub(super) assert_commands: Vec<Command>,
     pub(super) timeout: Option<Duration>,
 }
 
@@ -41,6 +43,11 @@ impl Step {
         [&self.delete, &self.apply, &self.assert, &self.errors]
             .into_iter()
             .all(Vec::is_empty)
+            && self.all_commands().next().is_none()
+    }
+
+    pub(super) fn all_commands(&self) -> impl Iterator<Item = &Command> {
+        self.commands.iter().chain(&self.assert_commands)
     }
 }
 
@@ -57,6 +64,7 @@ enum Role {
 pub(super) fn read(
     folder: &Path,
     ignored: &[String],
+    context: &Context,
     problems: &Problems,
 ) -> (Vec<Step>, Vec<PathBuf>) {
     let mut numbered = BTreeMap::<u64, Vec<PathBuf>>::new();
@@ -81,6 +89,7 @@ pub(super) fn read(
     for (number, files) in numbered {
         let mut reader = Reader {
             folder,
+            context,
             problems,
             step: Step {
                 number,
@@ -157,6 +166,7 @@ pub(super) fn timeout(field: &Field<'_>) -> Option<Duration> {
 /// The state of reading one step.
 struct Reader<'a> {
     folder: &'a Path,
+    context: &'a Context,
     problems: &'a Problems,
     step: Step,
     /// The places of the step's TestStep and TestAssert, by kind.
@@ -186,6 +196,8 @@ impl Reader<'_> {
             for item in field.get("items").items() {
                 self.read_object(&item, role, included);
             }
+        } else if object.group() == chainsaw::GROUP {
+            self.problems.add(field.place(), chainsaw::REFUSAL);
         } else if object.group() == KUTTL_GROUPS[0]
             || KUTTL_GROUPS.contains(&object.group()) && KUTTL_KINDS.contains(&kind)
         {
@@ -228,10 +240,12 @@ impl Reader<'_> {
                 field.refuse(format!("this step already has a TestStep, at {first}"));
             }
             ("TestAssert", _) => {
-                let refused = ["commands", "resourceRefs", "assertAny", "assertAll"];
+                let refused = ["resourceRefs", "assertAny", "assertAll"];
                 // Collectors only add logs to a failure, and the report has its own.
-                let known = ["timeout", "collectors"];
-                check_fields(field, &known, &refused.map(|key| (key, NO_SCRIPTS)));
+                let known = ["timeout", "commands", "collectors"];
+                check_fields(field, &known, &refused.map(|key| (key, NO_EXPRESSIONS)));
+                let commands = self.context.read_assertions(&field.get("commands"));
+                self.step.assert_commands.extend(commands);
                 self.step.timeout = timeout(&field.get("timeout")).or(self.step.timeout);
             }
             _ => field.get("kind").refuse(format!(
@@ -246,17 +260,15 @@ impl Reader<'_> {
             "assert",
             "error",
             "delete",
+            "commands",
             "index",
             "unitTest",
             "kubeconfigLoading",
         ];
-        let refused = [
-            ("commands", NO_COMMANDS),
-            ("kubeconfig", ONE_CLUSTER),
-            ("context", ONE_CLUSTER),
-        ];
+        let refused = [("kubeconfig", ONE_CLUSTER), ("context", ONE_CLUSTER)];
         check_fields(field, &known, &refused);
 
+        self.step.commands = self.context.read_actions(&field.get("commands"));
         let deleted = field.get("delete").items();
         self.step
             .delete

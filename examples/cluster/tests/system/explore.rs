@@ -24,6 +24,15 @@ impl Checkout {
         Self(dir)
     }
 
+    /// Creates one with kubectl in `bin`, where the commands of a step find it.
+    fn with_kubectl() -> Self {
+        let checkout = Self::new();
+        let programs = checkout.0.path().join("bin");
+        fs::create_dir(&programs).unwrap();
+        symlink(require::program("kubectl"), programs.join("kubectl")).unwrap();
+        checkout
+    }
+
     fn command(&self, line: &str) -> Command {
         let mut shell = Command::new("sh");
         shell.args([
@@ -122,6 +131,128 @@ fn correct_operator_passes_with_the_settings_of_the_manual() {
         &format!("luthier explore copy/scenario --max-runs {runs} -- {CORRECT}"),
     );
     assert_has(&output, "findings: 0");
+}
+
+#[test]
+fn commands_of_the_manual_act_on_the_cluster_of_the_run() {
+    let checkout = Checkout::with_kubectl();
+    checkout.run(0, "cp -r examples/custom-controller copy");
+    checkout.run(
+        0,
+        "rm copy/scenario/01-delete.yaml copy/scenario/01-errors.yaml",
+    );
+    checkout.file(
+        "copy/scenario/01-scale.yaml",
+        &block("explore-commands").text,
+    );
+
+    let limits = "--disturbances failed-request --max-runs 1 --program-log log";
+    checkout.run(
+        0,
+        &format!("luthier explore copy/scenario {limits} -- {CORRECT}"),
+    );
+
+    assert_has(
+        &checkout.read("log"),
+        "command: deployment.apps/shop scaled",
+    );
+}
+
+#[test]
+fn command_gets_no_credentials_reaches_only_the_api_and_fails_with_its_line() {
+    let checkout = Checkout::new();
+    checkout.file("mine", "secret");
+    checkout.file(
+        "steps/00-run.yaml",
+        r#"apiVersion: kuttl.dev/v1beta1
+kind: TestStep
+commands:
+- { script: 'echo kept > $TMPDIR/note; sleep 60', timeout: 1, ignoreFailure: true }
+- script: |
+    echo "[$TOKEN$(cat ../mine)] $NAMESPACE $(cat $TMPDIR/note)"
+    bash -c ': </dev/tcp/127.0.0.1/6443' || exit 7"#,
+    );
+
+    let user = "env TOKEN=secret KUBECONFIG=$PWD/mine";
+    let output = checkout.run(
+        2,
+        &format!("{user} luthier explore steps --nodes 0 -- sleep 9999"),
+    );
+
+    assert_has(&output, "steps/00-run.yaml:5: `echo");
+    assert_has(&output, "failed with exit status: 7");
+    assert_has(&output, "[] default kept");
+    assert_has(&output, "refused a connection to 127.0.0.1:6443");
+}
+
+#[test]
+fn command_that_fails_in_a_disturbed_run_is_repeated_unless_it_has_written() {
+    require::program("python3");
+    let checkout = Checkout::with_kubectl();
+    let step = |script: &str| {
+        let step =
+            format!("apiVersion: kuttl.dev/v1beta1\nkind: TestStep\ncommands:\n- script: {script}");
+        checkout.file("steps/00-run.yaml", &step);
+    };
+    let operator = r#"
+import http.client, time
+while True:
+    api = http.client.HTTPConnection("10.96.0.1")
+    body, headers = '{"metadata": {"name": "page"}}', {"Content-Type": "application/json"}
+    api.request("POST", "/api/v1/namespaces/default/configmaps", body, headers)
+    time.sleep(99999 if api.getresponse().status == 201 else 5)"#;
+    checkout.file("late.py", operator);
+    checkout.file(
+        "steps/00-assert.yaml",
+        "{ apiVersion: v1, kind: ConfigMap, metadata: { name: page } }",
+    );
+    let line = "luthier explore steps --nodes 0 --replay 'operator: fail create configmaps #1' -- python3 late.py";
+
+    step("kubectl get configmap page");
+    assert_has(&checkout.run(0, line), "findings: 0");
+
+    step("kubectl create configmap mine && kubectl get configmap page");
+    assert_has(&checkout.run(2, line), "00-run.yaml:4 failed after a write");
+}
+
+/// A process whose user has no mapping can create no namespace. This one has no network either.
+const UNPRIVILEGED: &str = "unshare --user --net";
+
+#[test]
+fn ci_job_of_the_manual_runs_without_namespaces_and_its_flag_is_named_by_the_refusal() {
+    let checkout = Checkout::new();
+    let job = block("explore-ci").text;
+    let search = job.lines().find_map(|line| line.split_once("- luthier "));
+    let search = format!("{UNPRIVILEGED} luthier {}", search.unwrap().1)
+        .replace(
+            "$CI_PIPELINE_IID",
+            "1 --disturbances lost-response --max-findings 1",
+        )
+        .replace(CORRECT, CARELESS);
+
+    let refusal = checkout.run(2, &search.replace("--no-sandbox", ""));
+    assert_has(&refusal, "add --no-sandbox");
+
+    let output = checkout.run(1, &search);
+    assert_has(&output, "there is no sandbox");
+    assert_has(&output, "--no-sandbox --replay");
+    assert_has(&checkout.read("explore.xml"), "it still has the finalizers");
+}
+
+#[test]
+fn program_in_real_time_without_the_sandbox_reaches_the_run_and_gets_no_variable_of_the_user() {
+    let checkout = Checkout::with_kubectl();
+    checkout.file(
+        "steps/00-assert.yaml",
+        "{ apiVersion: v1, kind: ConfigMap, metadata: { name: page } }",
+    );
+    let flags = "--nodes 0 --no-sandbox --time real --patience 2s --max-runs 0";
+    let program = "sh -c 'bin/kubectl create configmap page$TOKEN; sleep 9999'";
+
+    let line =
+        format!("{UNPRIVILEGED} env TOKEN=secret luthier explore steps {flags} -- {program}");
+
+    assert_has(&checkout.run(0, &line), "cannot listen");
 }
 
 #[test]
