@@ -10,6 +10,7 @@ mod hosts;
 mod kit;
 mod nodes;
 mod owner_references;
+mod readme;
 mod real_time;
 mod scale;
 mod standard_objects;
