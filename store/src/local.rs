@@ -85,6 +85,12 @@ pub trait Sequencer: Debug + Send + Sync + 'static {
     fn term(&self) -> u64 {
         0
     }
+
+    /// Returns the time against which leases run, when the store's clock reads `now`. It may stand
+    /// still while holders cannot renew, and must never go back or be ahead of `now`.
+    fn lease_time(&self, now: MonotonicTime) -> MonotonicTime {
+        now
+    }
 }
 
 /// A [`Store`] built from a [`StateMachine`] and a [`Sequencer`].
@@ -175,13 +181,16 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Each lease starts afresh when it notices, and a short one is meant for a fast failover.
 const SHORT_LEASE: Duration = Duration::from_secs(2);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The shortest wait for a [lease time](Sequencer::lease_time) that may be standing still.
+const STOPPED_TIME_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl<S: Sequencer> LocalStore<S> {
     /// Creates a store that reads from `machine`. `sequencer` must apply commands to the same
     /// machine.
     pub fn with(env: &Env, machine: StateMachine, sequencer: S, limits: Limits) -> Self {
         let mut expiry = LeaseExpiry::default();
-        expiry.sync(&machine.read(|state| state.leases.clone()), env.now());
+        let now = sequencer.lease_time(env.now());
+        expiry.sync(&machine.read(|state| state.leases.clone()), now);
         let changed = Arc::new(Notify::new());
         let inner = Arc::new(Inner {
             reclaimer: env.spawn(
@@ -202,6 +211,7 @@ impl<S: Sequencer> LocalStore<S> {
             let mut last_sync = None;
             while let Some(inner) = weak.upgrade() {
                 let next = inner.expire_leases(&mut last_sync).await;
+                let next = next.map(|due| inner.wake_time(due));
                 drop(inner);
                 match next {
                     None => changed.notified().await,
@@ -245,6 +255,20 @@ impl<S: Sequencer> Inner<S> {
         lock(&self.expiry)
     }
 
+    fn lease_time(&self) -> MonotonicTime {
+        self.sequencer.lease_time(self.env.now())
+    }
+
+    /// Returns when to look again whether the lease time has reached `due`.
+    fn wake_time(&self, due: MonotonicTime) -> MonotonicTime {
+        let now = self.env.now();
+        let lag = now - self.sequencer.lease_time(now);
+        if lag.is_zero() {
+            return due;
+        }
+        (due + lag).max(now + STOPPED_TIME_POLL_INTERVAL)
+    }
+
     /// Raises the NOSPACE alarm and fails if `growth` more bytes would exceed the quota.
     async fn check_quota(&self, growth: u64) -> Result<()> {
         if let Some(quota) = self.limits.quota {
@@ -277,7 +301,7 @@ impl<S: Sequencer> Inner<S> {
         &self,
         last_sync: &mut Option<(Option<u64>, MonotonicTime)>,
     ) -> Option<MonotonicTime> {
-        let now = self.env.now();
+        let now = self.lease_time();
         let leads = self.sequencer.leads();
         if let Some(term) = leads.map(|leads| leads.then(|| self.sequencer.term()))
             && last_sync.is_none_or(|(led_term, due)| led_term != term || now >= due)
@@ -331,7 +355,7 @@ impl<S: Sequencer> Inner<S> {
         let mut expiry = self.expiry();
         match self.machine.read(|state| state.leases.get(&id).copied()) {
             Some(lease) => {
-                expiry.sync_one(id, lease, self.env.now());
+                expiry.sync_one(id, lease, self.lease_time());
                 self.changed.notify_one();
             }
             None => drop(expiry.remove(id)),
@@ -388,7 +412,7 @@ impl<S: Sequencer> Inner<S> {
     fn lease_status(&self, id: LeaseId, op: &'static str) -> Result<Lease> {
         let stored = self.machine.read(|state| state.leases.get(&id).copied());
         let mut expiry = self.expiry();
-        let now = self.env.now();
+        let now = self.lease_time();
         if let Some(lease) = &stored
             && self.sequencer.leads().is_some()
         {
@@ -544,7 +568,7 @@ impl<S: Sequencer> Leases for LocalStore<S> {
         }
         // A lease that is being expired has no remaining TTL and cannot be renewed.
         let lease = self.0.lease_status(id, "keep_alive")?;
-        if !self.0.expiry().renew(id, self.0.env.now()) {
+        if !self.0.expiry().renew(id, self.0.lease_time()) {
             return Err(lease_not_found(id, "keep_alive"));
         }
         Ok(Lease {

@@ -158,6 +158,11 @@ impl StateMachine {
         self.lock().state.status()
     }
 
+    /// Returns whether any lease exists.
+    pub fn has_leases(&self) -> bool {
+        !self.lock().state.leases.is_empty()
+    }
+
     /// Returns a snapshot of the current state, for a checkpoint or for inspection.
     pub fn state(&self) -> State {
         self.lock().state.clone()

@@ -134,7 +134,11 @@ impl Service {
             if Flag::of_k3s(name).is_some_and(Flag::is_harmless) {
                 continue;
             }
-            for value in given.get_raw(arg.get_id().as_str()).into_iter().flatten() {
+            let values = Vec::from_iter(given.get_raw(arg.get_id().as_str()).into_iter().flatten());
+            if name == "datastore-endpoint" && service.add_postgres(&values)? {
+                continue;
+            }
+            for value in values {
                 let value = if has_value_name(arg, &["FILE", "DIR", "DIRS"]) {
                     path::absolute(value)?.into_os_string()
                 } else {
@@ -187,6 +191,23 @@ impl Service {
             }
         }
         Ok(service)
+    }
+
+    /// Adds the parts of a URL of PostgreSQL, with its password as a variable. Returns `false` for
+    /// other endpoints.
+    fn add_postgres(&mut self, parts: &[&std::ffi::OsStr]) -> Outcome<bool> {
+        let parts = parts.iter().map(|part| part.to_string_lossy());
+        let url = Vec::from_iter(parts).join(",");
+        if !crate::postgres::is_url(&url)? {
+            return Ok(false);
+        }
+
+        let options = crate::postgres::options(&url)?;
+        self.words.push(format!("--datastore-endpoint={options}"));
+        if let Some(password) = options.parameter("password") {
+            self.variables.push(("PGPASSWORD".into(), password.into()));
+        }
+        Ok(true)
     }
 
     /// Returns the absolute path that a flag has on the command line, or else in the configuration.

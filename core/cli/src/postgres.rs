@@ -8,11 +8,7 @@ use std::path;
 pub(crate) fn of_server(flags: &args::Datastore) -> Outcome<Option<PostgresOptions>> {
     // The commas between its hosts have split it.
     let url = flags.datastore_endpoint.join(",");
-    if !flags
-        .datastore_endpoint
-        .iter()
-        .any(|part| PostgresOptions::is_url(part))
-    {
+    if !is_url(&url)? {
         return Ok(None);
     }
 
@@ -30,6 +26,30 @@ pub(crate) fn of_server(flags: &args::Datastore) -> Outcome<Option<PostgresOptio
         options = options.with_parameter(name, &path::absolute(file)?.to_string_lossy())?;
     }
     Ok(Some(options))
+}
+
+/// Returns whether `endpoints` are a URL of PostgreSQL, and not of etcd.
+///
+/// # Errors
+/// If they are neither. The error does not quote them, since they may have a password.
+pub(crate) fn is_url(endpoints: &str) -> Outcome<bool> {
+    if PostgresOptions::is_url(endpoints) {
+        return Ok(true);
+    }
+    let is_of_etcd = |endpoint: &str| {
+        let scheme = endpoint.trim().split("://").next().unwrap_or_default();
+        ["http", "https", "unix"]
+            .iter()
+            .any(|known| scheme.eq_ignore_ascii_case(known))
+    };
+    if endpoints.is_empty() || endpoints.split(',').all(is_of_etcd) {
+        return Ok(false);
+    }
+    Err(
+        "expected a URL that starts with postgres://, or URLs of etcd with the scheme http://, \
+         https:// or unix://"
+            .into(),
+    )
 }
 
 /// Reads `url`, and takes a missing password from `PGPASSWORD`.

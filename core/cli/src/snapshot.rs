@@ -31,7 +31,9 @@ pub(crate) async fn run(command: args::Snapshot) -> Outcome {
             if keys.exists() {
                 let keys = keys.display();
                 outln!("Keep a copy of {keys} too: Secrets cannot be read without it.")?;
-                outln!("`luthier backup save` saves both, and the local volumes.")?;
+                outln!(
+                    "`luthier backup save` saves them with the local volumes, and a store on Raft."
+                )?;
             }
         }
         args::Snapshot::List { dir: Some(dir), .. } => {

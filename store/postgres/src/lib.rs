@@ -20,7 +20,7 @@
 //! the entries of the others every 10 ms and before each linearizable read.
 //!
 //! Every statement is a transaction of its own, and no session has any state. So a pooler in
-//! transaction mode may stand in between, and a frozen server holds no lock. That also rules out
+//! transaction mode may stand in between, and no lock is held over a round trip. That also rules out
 //! `LISTEN`, which is why servers poll.
 //!
 //! # Guarantees
@@ -38,7 +38,8 @@
 //!
 //! # Assumptions
 //!
-//! At most one of the database's hosts accepts writes, and `fsync` is on.
+//! At most one of the database's hosts accepts writes, and `fsync` is on. A server that is cut off
+//! within the last five bytes of a statement holds the others up until PostgreSQL drops it.
 //!
 //! # Bounds
 //!
@@ -54,6 +55,7 @@
 mod checkpoint;
 mod connection;
 mod journal;
+mod lease_clock;
 mod options;
 mod parameters;
 mod replica;

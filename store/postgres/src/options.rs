@@ -7,7 +7,10 @@ use crate::{
 };
 use luthier_store::{Error, ErrorKind, Limits, Result};
 use std::{fmt, str::FromStr, time::Duration};
-use tokio_postgres::{Config, config::TargetSessionAttrs};
+use tokio_postgres::{
+    Config,
+    config::{SslNegotiation, TargetSessionAttrs},
+};
 
 const DEFAULT_SCHEMA: &str = "luthier";
 const DEFAULT_PORT: u16 = 5432;
@@ -112,9 +115,21 @@ impl PostgresOptions {
         }
         let fallback_name = parameters.take("fallback_application_name");
 
-        let mut config = parameters.into_config()?;
+        let mut config = match parameters.into_config() {
+            Err(_) if self.url.may_have_split_password => {
+                return Err(invalid(
+                    "a parameter is unknown or invalid; write & in a password as %26",
+                ));
+            }
+            config => config?,
+        };
         if config.get_application_name().is_none() {
             config.application_name(fallback_name.as_deref().unwrap_or("luthier"));
+        }
+        if config.get_ssl_negotiation() == SslNegotiation::Direct && !tls.is_required() {
+            return Err(invalid(
+                "sslnegotiation=direct needs sslmode=require or a stronger one",
+            ));
         }
         config.target_session_attrs(TargetSessionAttrs::ReadWrite);
         Ok(Target {

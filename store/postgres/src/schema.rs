@@ -4,8 +4,9 @@ use crate::{
     checkpoint,
     connection::{Connection, number},
 };
-use luthier_env::{Env, Rng};
+use luthier_env::{Env, Rng, error_chain};
 use luthier_store::{ErrorKind, Result, State};
+use std::error::Error;
 use tokio_postgres::types::Type;
 
 /// The version of `schema.sql`.
@@ -100,7 +101,13 @@ pub(crate) async fn create(
     let schema = connection.target.schema.clone();
     let found = connection.query(exists, &[(&schema, Type::TEXT)]).await?;
     if found.is_empty() {
-        connection.run("CREATE SCHEMA @").await?;
+        if let Err(error) = connection.run("CREATE SCHEMA @").await {
+            let reason = error.source().map(error_chain).unwrap_or_default();
+            return Err(connection.unavailable(format!(
+                "{reason}. An administrator can create the schema instead: CREATE SCHEMA {schema} \
+                 AUTHORIZATION <user>"
+            )));
+        }
     }
     connection.run(include_str!("schema.sql")).await?;
 

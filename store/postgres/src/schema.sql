@@ -1,6 +1,6 @@
 -- Format 1 of a store. The at sign stands for its schema.
 --
--- The functions keep each step in one statement, so that no lock is held while PostgreSQL waits for
+-- The functions keep each step in one statement, so that no lock is held over a round trip to
 -- a server. Their plans are cached while the tables are nearly empty, hence `enable_seqscan`.
 
 -- One row. Its table's lock orders the appends.
@@ -58,7 +58,7 @@ BEGIN
         RAISE 'the store needs the isolation level "read committed": run ALTER ROLE % SET default_transaction_isolation = ''read committed''',
             quote_ident(session_user);
     END IF;
-    IF current_setting('synchronous_commit') = 'off' THEN
+    IF current_setting('synchronous_commit') IN ('off', 'local') THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
     PERFORM set_config('lock_timeout', '5s', true);

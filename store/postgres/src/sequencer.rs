@@ -4,6 +4,7 @@ use crate::{
     checkpoint,
     connection::Connection,
     journal::{self, TARGET_BATCH_BYTES},
+    lease_clock::LeaseClock,
     options::Target,
     replica::{Batch, Replica, Reply},
     schema,
@@ -28,8 +29,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_QUEUED_REQUESTS: usize = 1024;
 const RECONNECTION: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-/// After a longer time without the database, holders may have been unable to renew their leases.
-const MAX_SILENCE: Duration = Duration::from_secs(1);
 /// The number of times that a server asks whether a checkpoint is due, in each of their intervals.
 const CHECKPOINT_CHECKS: u64 = 4;
 
@@ -66,10 +65,8 @@ struct Write {
 /// The recent experience with the database.
 #[derive(Debug)]
 struct Contact {
-    succeeded_at: MonotonicTime,
-    /// The number of silences so far.
-    term: u64,
-    /// The fault since then, if any.
+    lease_clock: LeaseClock,
+    /// The fault since the last success, if any.
     fault: Option<Error>,
 }
 
@@ -80,8 +77,7 @@ impl SharedJournal {
         let target = connection.target.clone();
         let machine = replica.machine.clone();
         let contact = Arc::new(Mutex::new(Contact {
-            succeeded_at: env.now(),
-            term: 0,
+            lease_clock: LeaseClock::new(env.now()),
             fault: None,
         }));
 
@@ -173,14 +169,14 @@ impl Sequencer for SharedJournal {
         true
     }
 
-    /// Every server that is in touch with the database expires leases. None is early, because each
-    /// counts from when it saw the last renewal, and an expiry names that renewal.
+    /// Every server expires leases. None is early, because each counts from when it saw the last
+    /// renewal, and an expiry names that renewal.
     fn leads(&self) -> Option<bool> {
-        Some(self.env.now() <= lock(&self.contact).succeeded_at + MAX_SILENCE)
+        Some(true)
     }
 
-    fn term(&self) -> u64 {
-        lock(&self.contact).term
+    fn lease_time(&self, now: MonotonicTime) -> MonotonicTime {
+        lock(&self.contact).lease_clock.read(now).min(now)
     }
 }
 
@@ -240,9 +236,10 @@ impl Driver {
                 self.await_requests().await;
             }
             self.take_reads();
+            let before = self.replica.last;
             self.replica.advance(&mut connection).await?;
 
-            self.note_success();
+            self.note_success(self.replica.last != before);
             self.release_reads();
             self.consider_checkpoint();
         }
@@ -273,7 +270,10 @@ impl Driver {
                 replies.push(write.reply);
             }
         }
-        if !commands.is_empty() {
+        let needs_heartbeat = lock(&self.contact)
+            .lease_clock
+            .needs_heartbeat(self.env.now());
+        if !commands.is_empty() || needs_heartbeat && self.replica.machine.has_leases() {
             self.replica.batch = Some(Batch {
                 id: self.ids.next_u64().cast_signed(),
                 commands: journal::encode(commands),
@@ -295,13 +295,13 @@ impl Driver {
         }
     }
 
-    fn note_success(&mut self) {
-        let now = self.env.now();
+    fn note_success(&mut self, has_new_entries: bool) {
+        // Without leases there are no heartbeats, and a quiet journal must not count as an outage.
+        let has_progressed = has_new_entries || !self.replica.machine.has_leases();
         let mut contact = lock(&self.contact);
-        if now > contact.succeeded_at + MAX_SILENCE {
-            contact.term += 1;
+        if has_progressed {
+            contact.lease_clock.note_progress(self.env.now());
         }
-        contact.succeeded_at = now;
         if contact.fault.take().is_some() {
             self.check.passed();
             self.backoff.reset();

@@ -36,6 +36,9 @@ impl PostgresStore {
     /// - [`Unsupported`](ErrorKind::Unsupported) if a newer release wrote the tables. Also if the
     ///   store would be created beside the table of kine, and the URL names no schema.
     /// - [`Corrupt`](ErrorKind::Corrupt) if rows are missing or damaged.
+    ///
+    /// The database's reason is the error's source, so print it with
+    /// [`error_chain`](luthier_env::error_chain).
     pub async fn connect(env: &Env, options: PostgresOptions) -> Result<Self> {
         let mut connection = open(env, &options).await?;
         let mut ids = random_ids(env);

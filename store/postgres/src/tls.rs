@@ -89,6 +89,10 @@ impl TlsSettings {
         })
     }
 
+    pub(crate) fn is_required(&self) -> bool {
+        self.attempts == [SslMode::Require]
+    }
+
     /// Reads the files. Each connection does so again, and thereby follows a renewal.
     pub(crate) fn load(&self) -> Result<Connector, BoxError> {
         let trust = match &self.verification {

@@ -19,6 +19,8 @@ pub(crate) struct Url {
     /// All parts, by the keywords of libpq.
     pub(crate) parameters: BTreeMap<String, String>,
     pub(crate) without_password: String,
+    /// Whether a parameter follows `password`, and so may be its rest after an unescaped `&`.
+    pub(crate) may_have_split_password: bool,
 }
 
 /// The reason why a text is no URL.
@@ -47,6 +49,7 @@ impl Url {
         let mut url = Self {
             parameters: BTreeMap::new(),
             without_password: format!("{scheme}{user}{separator}{location}"),
+            may_have_split_password: false,
         };
         for (key, value) in [
             ("user", user),
@@ -60,11 +63,15 @@ impl Url {
             }
         }
 
+        let mut is_after_password = false;
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair
                 .split_once('=')
                 .ok_or("each parameter must have the form name=value")?;
-            url.set(&decode(key)?, &decode(value)?);
+            let key = decode(key)?;
+            url.may_have_split_password |= is_after_password;
+            is_after_password |= key == "password";
+            url.set(&key, &decode(value)?);
         }
         Ok(url)
     }

@@ -60,6 +60,9 @@ pub struct Builder {
     pub(crate) server: crate::server::Options,
     #[cfg(feature = "controllers")]
     pub(super) scope: Scope,
+    /// Whether this is a server without workloads that has a store and no data directory.
+    #[cfg(feature = "controllers")]
+    pub(super) is_stateless_replica: bool,
     /// The first invalid or conflicting call.
     pub(super) problem: Option<Error>,
     /// Whether a call that would replace a value is a conflict.
@@ -92,6 +95,8 @@ impl Builder {
             server: crate::server::Options::default(),
             #[cfg(feature = "controllers")]
             scope: Scope::default(),
+            #[cfg(feature = "controllers")]
+            is_stateless_replica: false,
             problem: None,
             is_strict: false,
         }
@@ -315,6 +320,9 @@ impl Builder {
             self.scope
                 .guard_aggregated_store(&api, has_controllers)
                 .await?;
+            if self.is_stateless_replica {
+                own_kinds::check_secrets_key(&self.env, &api).await?;
+            }
         }
         #[cfg(feature = "operator")]
         let (informers, tasks) =

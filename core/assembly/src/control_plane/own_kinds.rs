@@ -2,8 +2,12 @@
 
 use super::{Builder, components::LEASE_DURATION};
 use crate::{Error, ErrorKind};
-use luthier_apiserver::ApiServer;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{Patch, PatchParams};
+use luthier_apiserver::{ApiServer, Identity};
+use luthier_env::Env;
 use luthier_object::kinds::{BUILTIN, Kind};
+use serde_json::json;
 
 /// The groups that are served whole.
 const KEPT_GROUPS: [&str; 8] = [
@@ -27,6 +31,9 @@ const KEPT_CORE_KINDS: [&str; 5] = [
 
 /// The ConfigMap in `kube-system` that marks the store of an aggregated server.
 const AGGREGATED_MARK: &str = "luthier-aggregated";
+
+/// The Secret in `kube-system` by which a replica finds out whether it has the others' key.
+const KEY_PROOF: &str = "luthier-key-proof";
 
 impl Builder {
     /// Makes this a server of your own kinds, without pods, nodes, Services or other workloads.
@@ -117,6 +124,7 @@ impl Builder {
             let holder = format!("replica_{}", self.env.fresh_rng("replica").uuid());
             let election = &mut self.components.election;
             election.get_or_insert((holder, LEASE_DURATION));
+            self.is_stateless_replica = true;
         }
         Ok(())
     }
@@ -224,12 +232,44 @@ async fn mark_aggregated(api: &ApiServer) -> Result<(), Error> {
 
     let mut mark = ConfigMap::default();
     mark.metadata.name = Some(AGGREGATED_MARK.to_owned());
-    let maps = kube::Api::namespaced(crate::own_client::setup_client(api), "kube-system");
+    let maps = kube::Api::namespaced(api.client(Identity::admin()), "kube-system");
     match maps.create(&Default::default(), &mark).await {
         Ok(_) => Ok(()),
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()), // by another replica
         Err(error) => Err(Error::caused(ErrorKind::Request, &error)),
     }
+}
+
+/// Rejects a replica that cannot read the Secrets of the others, and would write its own with
+/// another key. Each start writes the proof again, so it has the newest key.
+pub(super) async fn check_secrets_key(env: &Env, api: &ApiServer) -> Result<(), Error> {
+    let secrets = kube::Api::<Secret>::namespaced(api.client(Identity::admin()), "kube-system");
+    match secrets.get_opt(KEY_PROOF).await {
+        Ok(_) => {}
+        Err(kube::Error::Api(status)) if status.code == 500 => {
+            let text = format!(
+                "this replica cannot read the Secrets of the others ({}): pass their key to \
+                 `with_encryptor`. If it is lost, delete the store's key \
+                 /registry/core/secrets/kube-system/{KEY_PROOF}",
+                status.message
+            );
+            return Err(Error::message(ErrorKind::Config, text));
+        }
+        Err(error) => return Err(Error::caused(ErrorKind::Request, &error)),
+    }
+
+    let proof = Patch::Apply(json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": { "name": KEY_PROOF },
+        "stringData": { "start": env.fresh_rng("key proof").uuid() },
+    }));
+    let params = PatchParams::apply("luthier").force();
+    // Not fatal: a webhook that these replicas serve would keep the first of them from starting.
+    if let Err(error) = secrets.patch(KEY_PROOF, &params, &proof).await {
+        warn!("cannot write the Secret {KEY_PROOF}, so a wrong key may go unnoticed: {error}");
+    }
+    Ok(())
 }
 
 /// Returns whether a server without workloads serves a built-in kind.

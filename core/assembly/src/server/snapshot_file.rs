@@ -53,6 +53,15 @@ pub(crate) async fn save(env: &Env, dir: &Path, file: &Path) -> Result<(), Error
         return Err(Error::message(ErrorKind::Snapshot, text));
     }
     let parts = match &choice {
+        // The socket's own error speaks of etcd's protocol, and of a quorum.
+        Some(Choice::Postgres(database)) if DataDir::is_locked(dir) => {
+            socket::snapshot(env, dir).await.map_err(|_| {
+                let dir = dir.display();
+                let text =
+                    format!("the server in {dir} sends no snapshot: it may not reach {database}");
+                Error::message(ErrorKind::Snapshot, text)
+            })?
+        }
         _ if DataDir::is_locked(dir) => socket::snapshot(env, dir).await?,
         Some(Choice::Postgres(database)) => parts_of(env, &database.read(env).await?),
         _ => parts_of(env, &check(env, dir).await?.state),

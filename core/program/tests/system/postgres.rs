@@ -55,3 +55,24 @@ fn servers_outlast_a_restart_of_their_database_and_refuse_an_older_one() {
         "{listed}"
     );
 }
+
+#[test]
+fn accepted_loss_that_spans_a_restart_of_the_database_needs_few_writes() {
+    luthier_lab::isolate().unwrap();
+    let sandbox = Sandbox::new();
+    let mut database = Postgres::start();
+    let store = format!("--datastore-endpoint {}", database.url());
+    drop(sandbox.server("only", &store));
+    let backup = database.copy();
+    database.kill();
+    database.resume();
+    drop(sandbox.server("only", &store));
+    database.kill();
+    database.restore(&backup);
+    database.resume();
+
+    let _accepted = sandbox.server("only", &format!("{store} --accept-loss history"));
+
+    let entries = database.sql("SELECT max(pos) FROM luthier.journal");
+    assert!(entries.parse::<u64>().unwrap() < 1000, "{entries}");
+}

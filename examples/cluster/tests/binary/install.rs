@@ -56,3 +56,35 @@ fn unit_requires_the_disks_of_its_directories_from_flags_and_configuration_and_b
     }
     assert!(required.contains(&r#""/mnt/a b%%""#), "{unit}");
 }
+
+#[test]
+fn password_of_a_database_is_in_no_unit_and_in_no_error() {
+    let dir = Workdir::new();
+    let install = "install --no-start --unit-dir . server --datastore-endpoint";
+    for (url, inherited) in [
+        ("postgres://u:hid,den@a,b/d", "other"),
+        ("postgres://u@a,b/d?password=hid,den", "other"),
+        ("postgres://u@a,b/d", "hid,den"),
+    ] {
+        let mut command = dir.luthier(&format!("{install} {url}"));
+        output(command.env("PGPASSWORD", inherited)).unwrap();
+
+        let unit = dir.read("luthier.service");
+        assert!(
+            unit.contains("=postgres://u@a,b/d") && !unit.contains("hid"),
+            "{unit}"
+        );
+        let variables = dir.read("luthier.service.env");
+        assert!(variables.contains(r#"PGPASSWORD="hid,den""#), "{variables}");
+    }
+
+    for malformed in [
+        "postgresql+psycopg://u:hid,den@a/d",
+        "postgre://u:hid,den@a/d",
+        "host=a password=hidden",
+    ] {
+        let mut server = dir.luthier("server --disable-agent --datastore-endpoint");
+        let error = error_of(server.arg(malformed));
+        assert!(!error.contains("hid"), "{error}");
+    }
+}

@@ -104,3 +104,31 @@ fn url_in_a_configuration_file_may_have_several_hosts() {
     assert_eq!(database.sql("SELECT format FROM luthier.store"), "1");
     assert!(!server.log().contains(PASSWORD));
 }
+
+mod large {
+    use super::*;
+
+    /// Returns the failed scenarios and the totals. A few scenarios expect an API server alone.
+    fn replay(sandbox: &Sandbox, datastore: &[&str]) -> String {
+        let alone = ["--disable-scheduler", "--disable-controller-manager"];
+        let _server = sandbox.server(&[&alone[..], datastore].concat());
+        let recordings = concat!(env!("CARGO_MANIFEST_DIR"), "/../../xtask/recordings");
+        sandbox.sh(&format!(
+            "python3 -B {recordings}/replay/main.py --lenient --insecure --server https://$IP:6443 \
+             --client-cert data/pki/admin.pem --client-key data/pki/admin.pem \
+             {recordings}/apiserver >replayed || true
+             grep '^FAIL\\|passed' replayed"
+        ))
+    }
+
+    #[test]
+    fn recorded_exchanges_give_the_same_results_as_on_raft() {
+        let on_raft = replay(&Sandbox::new(), &[]);
+        let database = Postgres::start();
+
+        let on_postgres = replay(&Sandbox::new(), &["--datastore-endpoint", &database.url()]);
+
+        assert_eq!(on_postgres, on_raft);
+        assert!(on_raft.matches("FAIL").count() < 10, "{on_raft}");
+    }
+}

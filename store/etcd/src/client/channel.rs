@@ -132,7 +132,13 @@ impl fmt::Debug for Channel {
 
 impl Endpoint {
     fn parse(url: &str) -> Result<Self, String> {
-        let invalid = |reason: &str| format!("invalid etcd endpoint `{url}`: {reason}");
+        let invalid = |reason: &str| {
+            // It may be a database's connection string, with a password.
+            if url.contains(['@', '=']) {
+                return format!("invalid etcd endpoint: {reason}");
+            }
+            format!("invalid etcd endpoint `{url}`: {reason}")
+        };
         if let Some(path) = url.strip_prefix("unix://") {
             return Ok(Self {
                 tls: false,

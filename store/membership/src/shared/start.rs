@@ -241,8 +241,9 @@ impl SharedMemberBuilder {
         while left > 0 {
             let count = left.min(CONCURRENT_SKIPS);
             let writes = (0..count).map(|_| self.store.put(self.key("skipped"), "null"));
-            try_join_all(writes).await.map_err(Error::store)?;
-            left -= count;
+            let written = try_join_all(writes).await.map_err(Error::store)?;
+            // A store that skips revisions by itself may cover the rest in one step.
+            left = target.saturating_sub(written.into_iter().max().unwrap_or(from).0);
         }
         Ok(())
     }

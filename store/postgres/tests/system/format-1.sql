@@ -47,7 +47,7 @@ BEGIN
         RAISE 'the store needs the isolation level "read committed": run ALTER ROLE % SET default_transaction_isolation = ''read committed''',
             quote_ident(session_user);
     END IF;
-    IF current_setting('synchronous_commit') = 'off' THEN
+    IF current_setting('synchronous_commit') IN ('off', 'local') THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
     PERFORM set_config('lock_timeout', '5s', true);
@@ -134,13 +134,13 @@ CREATE TABLE luthier.store (
     format integer NOT NULL,
     id bigint NOT NULL
 );
-INSERT INTO luthier.checkpoints VALUES (2868198458298533001, 0, true, '2027-01-05 04:32:41.083233+00');
-INSERT INTO luthier.chunks VALUES (2868198458298533001, 0, '\x0a0408022001');
-INSERT INTO luthier.chunks VALUES (2868198458298533001, 1, '\x12180a0d696e2d636865636b706f696e74120131180220022801');
-INSERT INTO luthier.journal VALUES (0, 2868198458298533001, NULL, NULL, '\x');
-INSERT INTO luthier.journal VALUES (1, -3928993533672530703, -1703560685563309069, 1799123561155323, '\x');
-INSERT INTO luthier.journal VALUES (2, -3480375401946437105, -1703560685563309069, NULL, '\x0a150a1312110a0f0a0a696e2d6a6f75726e616c120132');
-INSERT INTO luthier.store VALUES (1, 2868198458298533001);
+INSERT INTO luthier.checkpoints VALUES (7482471842450720912, 0, true, '2027-01-05 05:01:26.150884+00');
+INSERT INTO luthier.chunks VALUES (7482471842450720912, 0, '\x0a0408022001');
+INSERT INTO luthier.chunks VALUES (7482471842450720912, 1, '\x12180a0d696e2d636865636b706f696e74120131180220022801');
+INSERT INTO luthier.journal VALUES (0, 7482471842450720912, NULL, NULL, '\x');
+INSERT INTO luthier.journal VALUES (1, -3751509477227864956, -8947706333485250178, 1799125286242087, '\x');
+INSERT INTO luthier.journal VALUES (2, 8602098471370788228, -8947706333485250178, NULL, '\x0a150a1312110a0f0a0a696e2d6a6f75726e616c120132');
+INSERT INTO luthier.store VALUES (1, 7482471842450720912);
 ALTER TABLE ONLY luthier.checkpoints
     ADD CONSTRAINT checkpoints_is_complete_key UNIQUE (is_complete);
 ALTER TABLE ONLY luthier.checkpoints

@@ -32,7 +32,11 @@ async fn servers_that_start_together_share_one_store_in_its_own_schema() {
 async fn user_without_the_right_to_create_schemas_uses_an_empty_one() {
     let server = Postgres::start();
     server.sql("ALTER DATABASE app OWNER TO postgres");
-    assert!(refusal(&server.url()).await.contains("permission denied"));
+    assert!(
+        refusal(&server.url())
+            .await
+            .contains("CREATE SCHEMA luthier AUTHORIZATION")
+    );
 
     server.sql("CREATE SCHEMA luthier AUTHORIZATION app");
 

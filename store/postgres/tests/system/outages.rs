@@ -69,6 +69,22 @@ async fn watch_and_lease_outlast_a_restart_behind_a_pooler() {
 }
 
 #[tokio::test]
+async fn lease_that_is_renewed_outlasts_a_time_in_which_only_reads_work() {
+    let (env, server) = (Env::real(), Postgres::start());
+    let (holder, _idle) = (connect(&server.url()).await, connect(&server.url()).await);
+    let leases = holder.leases().unwrap();
+    let ttl = Duration::from_secs(4);
+    let lease = leases.grant(ttl, None).await.unwrap().id;
+
+    server.sql("ALTER TABLE luthier.journal ADD CONSTRAINT full_disk CHECK (false) NOT VALID");
+    env.sleep(ttl + Duration::from_secs(2)).await;
+    server.sql("ALTER TABLE luthier.journal DROP CONSTRAINT full_disk");
+    env.sleep(Duration::from_secs(1)).await;
+
+    leases.keep_alive(lease).await.unwrap();
+}
+
+#[tokio::test]
 async fn write_during_a_long_outage_is_unavailable_and_never_applied() {
     let server = Postgres::start();
     let proxy = Proxy::start(server.address());
@@ -93,6 +109,7 @@ async fn write_during_a_long_outage_is_unavailable_and_never_applied() {
 async fn commit_that_the_standby_lacks_is_neither_acknowledged_nor_served() {
     let mut primary = Postgres::start();
     let mut standby = primary.start_synchronous_standby();
+    primary.configure("synchronous_commit", "local");
     let url = url_of(&[primary.address(), standby.address()]);
     let (writer, reader) = (connect(&url).await, connect(&url).await);
     let mut write = writer.put("k", "v");

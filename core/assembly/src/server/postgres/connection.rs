@@ -31,7 +31,8 @@ impl ExternalPostgres {
         };
         match connect.await {
             Ok(store) => Ok(Arc::new(store)),
-            Err(error) => Err(self.explain(&error, user.is_some())),
+            Err(error) if user.is_some() => Err(Error::caused(ErrorKind::Store, &error)),
+            Err(error) => Err(self.explain(&error, PASS_DATASTORE.into())),
         }
     }
 
@@ -39,14 +40,18 @@ impl ExternalPostgres {
     #[cfg(feature = "etcd")]
     pub(crate) async fn read(&self, env: &Env) -> Result<store::State, Error> {
         let read = async { PostgresStore::read(env, &self.options()?).await };
-        read.await.map_err(|error| self.explain(&error, false))
+        let advice = "run this while the server runs";
+        read.await
+            .map_err(|error| self.explain(&error, advice.into()))
     }
 
     /// Creates the store with `state`.
     #[cfg(feature = "etcd")]
     pub(crate) async fn restore(&self, env: &Env, state: &store::State) -> Result<(), Error> {
         let restore = async { PostgresStore::restore(env, &self.options()?, state).await };
-        restore.await.map_err(|error| self.explain(&error, false))
+        restore
+            .await
+            .map_err(|error| Error::caused(ErrorKind::Store, &error))
     }
 
     /// Returns the hosts and their TCP ports.
@@ -62,10 +67,10 @@ impl ExternalPostgres {
         }
     }
 
-    fn explain(&self, error: &store::Error, has_login: bool) -> Error {
-        let may_lack_password = self.given.is_none() && !has_login;
-        let advice = if may_lack_password && *error.kind() == store::ErrorKind::Unavailable {
-            message!(". The data directory has the URL without any password: {PASS_DATASTORE}")
+    /// Adds `remedy` to an error that a missing password may have caused.
+    fn explain(&self, error: &store::Error, remedy: Message) -> Error {
+        let advice = if self.given.is_none() && *error.kind() == store::ErrorKind::Unavailable {
+            message!(". The data directory has the URL without any password: {remedy}")
         } else {
             Message::default()
         };

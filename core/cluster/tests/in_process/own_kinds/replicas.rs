@@ -14,7 +14,7 @@ use luthier::{
         api::{Encryptor, TokenAuthenticator, TokenKey},
     },
     operator::install_crds,
-    store::MemoryStore,
+    store::{MemoryStore, StoreExt},
 };
 use luthier_sim::run;
 use serde_json::json;
@@ -129,5 +129,32 @@ fn replicas_with_the_same_keys_read_the_secrets_and_tokens_of_each_other() {
             let reviewed = json!(reviews.create(&params, &review).await.unwrap());
             assert_eq!(reviewed["status"]["authenticated"] == true, is_accepted);
         }
+    });
+}
+
+#[test]
+fn replica_with_another_key_for_secrets_or_with_none_is_refused() {
+    run(1, async |sim| {
+        let store = Arc::new(MemoryStore::new(&sim.env));
+        let start = async |key: Option<u8>| {
+            let mut builder = own_kinds(&sim.env).with_store(store.clone());
+            if let Some(byte) = key {
+                let encryptor = Encryptor::new(sim.env.clone(), &[byte; 32]);
+                builder = builder.with_api(|api| api.with_encryptor(encryptor));
+            }
+            builder.start().await.map_err(|error| error.to_string())
+        };
+        start(None).await.unwrap().stop().await;
+        let _first = start(Some(1)).await.unwrap();
+
+        for key in [Some(2), None] {
+            let refusal = start(key).await.unwrap_err();
+            assert!(refusal.contains("`with_encryptor`"), "{refusal}");
+        }
+        start(Some(1)).await.unwrap().stop().await;
+
+        let proof = "/registry/core/secrets/kube-system/luthier-key-proof";
+        store.delete(proof).await.unwrap();
+        start(Some(2)).await.unwrap().stop().await;
     });
 }
