@@ -176,6 +176,17 @@ fn command_gets_the_namespace_unless_it_names_one() {
 }
 
 #[test]
+fn command_of_a_suite_starts_in_its_folder_and_has_the_default_namespace() {
+    let suite = "kind: TestSuite\nnamespace: ns\ncommands: [command: ls $NAMESPACE]";
+    let files = [("kuttl-test.yaml", suite), ("one/00-a.yaml", &map("a"))];
+    let scenario = read(&files, "-- op").unwrap().remove(0);
+
+    let command = &scenario.settings.commands[0];
+    assert_eq!(command.words, ["ls", "default"]);
+    assert_eq!(command.context.folder.join("one"), scenario.folder);
+}
+
+#[test]
 fn command_that_cannot_be_honoured_is_refused_with_file_and_line() {
     for (kind, command, expected) in [
         (

@@ -56,7 +56,9 @@ pub(super) async fn steps(
         for (turn, edit) in edits.into_iter().enumerate() {
             let is_repeat = !seen.insert((object.kind(), format!("{edit:?}")));
             let step = Step::new(&object.target.subject(), Action::Start(Start::Spec(edit)));
-            steps.push(((is_repeat, turn, object.deleted_in().is_some()), step));
+            let is_built_in = !written.is_custom(object);
+            let is_deleted = object.deleted_in().is_some();
+            steps.push(((is_repeat, turn, is_built_in, is_deleted), step));
         }
     }
     Ok(order.by_rank(steps))
