@@ -118,6 +118,16 @@ pub trait Cache<K, T>: Debug + Send + Sync {
     }
     /// Waits until the cache has completed its initial sync.
     fn ready(&self) -> BoxFuture<'static, ()>;
+    /// Waits until the cache has synced only in part, because it is forbidden to read the rest. The
+    /// result tells whether the part that would hold a key has synced by now.
+    ///
+    /// For a cache that syncs as a whole it never completes, which is the default.
+    fn ready_in_part(&self) -> BoxFuture<'static, Box<dyn Fn(&K) -> bool + Send + Sync>>
+    where
+        K: 'static,
+    {
+        Box::pin(std::future::pending())
+    }
     /// Waits until the cache has caught up with `version`, so that callers can read their own
     /// writes.
     fn observed(&self, version: u64) -> BoxFuture<'static, ()>;

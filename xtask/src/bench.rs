@@ -66,6 +66,15 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     }
 
     let (luthier, args) = split_binary(args)?;
+    // A package of its own, so that the controllers have only the features of a user's operator.
+    if args == ["controller"] {
+        if luthier.is_none() {
+            succeed(&mut release_build())?;
+        }
+        let server = luthier.unwrap_or_else(|| root().join("target/release/luthier"));
+        let mut run = cargo(&["run", "--release", "--package", "luthier-bench-controller"]);
+        return succeed(run.env(BINARY_ENV_VAR, server));
+    }
     let mut build = release_build();
     let mut run = Command::new(root().join("target/release/luthier-bench"));
     if let Some(luthier) = luthier {

@@ -1,22 +1,26 @@
 //! A control loop made of functions, for the objects of one kind.
 
 mod prune;
+mod start;
 
 use crate::{
-    KubeSources, ObjectKey, Objects, ObjectsExt, Parts, Trigger, Writer, controller_of,
+    ObjectKey, Objects, ObjectsExt, Parts, Trigger, Writer, controller_of, key_of,
     kind::{KnownKind, has_cluster_scope, types_of},
     own_writes::{OwnWrites, recorded},
     sources::owner_key,
     trigger::Requested,
     version_of,
     watch::Watches,
+    writer::{Fingerprints, Repeats},
 };
 use async_trait::async_trait;
-use futures::{Stream, StreamExt, future::BoxFuture};
+use futures::{Stream, StreamExt, future::BoxFuture, stream::BoxStream};
 use kube::Resource;
-use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::lock;
 use prune::{Children, Foreign, Pruning, is_latest};
+use serde::Serialize;
+use start::PartialCaches;
 use std::{
     collections::BTreeMap,
     fmt,
@@ -71,7 +75,14 @@ type AddSource = Box<dyn Fn(&mut Sources<ObjectKey>) + Send + Sync>;
 /// If the [`Writer`] refuses a write because the object has changed since the function received it,
 /// the function is called again with the new state, even if it ignores the error.
 ///
+/// The function is first called once the caches given to [`new`](Self::new), [`owns`](Self::owns)
+/// and [`watches`](Self::watches) have synced. If a cache of several
+/// [namespaces](crate::InformerBuilder::namespaces) is forbidden to read some, the objects in its
+/// other namespaces do not wait for those.
+///
 /// # Caveats
+/// A function that reads such a cache across namespaces must await its `ready()` itself.
+///
 /// A cache need not show a write during the call that makes it, nor during a call for another
 /// object. A task that the function spawns must write through the [`Writer`] or its client.
 ///
@@ -87,6 +98,9 @@ pub struct Controller<K> {
     finalizers: Vec<(String, Step<K>)>,
     sources: Vec<AddSource>,
     pruned: Vec<Box<dyn Children>>,
+    partial_caches: PartialCaches,
+    /// The encoder of an object, if repeated applies are skipped.
+    encode: Option<fn(&K) -> serde_json::Result<Vec<u8>>>,
     watches: Watches,
     records: Mutex<BTreeMap<ObjectKey, Arc<Record>>>,
 }
@@ -97,6 +111,7 @@ struct Record {
     /// The version of the last write to the status, or 0. Unlike `writes`, it also serves a cache
     /// that is not from the informers of the controller's parts.
     status_version: Arc<AtomicU64>,
+    applies: Arc<Fingerprints>,
     foreign_children: Foreign,
     /// Whether the last pruning left children, because the owner or a child had changed.
     is_pruning_deferred: AtomicBool,
@@ -125,6 +140,8 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
             finalizers: vec![],
             sources: vec![],
             pruned: vec![],
+            partial_caches: PartialCaches::default(),
+            encode: None,
             watches: parts.informers.watches(),
             records: Mutex::default(),
         }
@@ -167,15 +184,54 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
     /// Reconciles the keys that `map` returns for each changed object of `related`, in its old and
     /// its new state. See [`keys_by_index`](crate::ObjectsExt::keys_by_index).
     pub fn watches<R: Send + Sync + 'static, I: IntoIterator<Item = ObjectKey>>(
-        mut self,
+        self,
         related: &Objects<R>,
         map: impl Fn(&R) -> I + Send + Sync + 'static,
     ) -> Self {
-        let (related, map) = (related.clone(), Arc::new(map));
+        let (related, partial_caches) = (related.clone(), self.partial_caches.clone());
+        self.with_deltas(move || partial_caches.subscribe(&related), map)
+    }
+
+    /// Acts like [`watches`](Self::watches), but the controller does not wait until `related` has
+    /// synced. Use it for a cache that the function does not read, and that may be forbidden.
+    pub fn wakes_on<R: Send + Sync + 'static, I: IntoIterator<Item = ObjectKey>>(
+        self,
+        related: &Objects<R>,
+        map: impl Fn(&R) -> I + Send + Sync + 'static,
+    ) -> Self {
+        let related = related.clone();
+        self.with_deltas(move || start::without_wait(&related), map)
+    }
+
+    fn with_deltas<R: Send + Sync + 'static, I: IntoIterator<Item = ObjectKey>>(
+        mut self,
+        subscribe: impl Fn() -> BoxStream<'static, Delta<R>> + Send + Sync + 'static,
+        map: impl Fn(&R) -> I + Send + Sync + 'static,
+    ) -> Self {
+        let map = Arc::new(map);
         self.sources.push(Box::new(move |sources| {
             let map = map.clone();
-            sources.watch(&*related, move |object| map(object).into_iter().collect());
+            sources.deltas(subscribe(), move |object| map(object).into_iter().collect());
         }));
+        self
+    }
+
+    /// Sends no apply that only repeats one of the object's previous reconcile. A reconcile's own
+    /// writes cause the next, so this usually halves the requests.
+    ///
+    /// # Guarantees
+    /// An apply is skipped only if its body is the same, and a cache holds its object in the very
+    /// version that the earlier apply returned. That cache is one of [`Parts::informers`] with the
+    /// applied type, or for a status, that of the reconciled objects.
+    ///
+    /// # Caveats
+    /// A skipped apply returns the cached object, which has no `managedFields`. Admission does not
+    /// see it, and another writer's change is undone only once the cache shows it.
+    pub fn skips_repeated_applies(mut self) -> Self
+    where
+        K: Serialize,
+    {
+        self.encode = Some(|object| serde_json::to_vec(object));
         self
     }
 
@@ -235,6 +291,7 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
             Arc::new(Record {
                 writes: Arc::new(OwnWrites::new(self.watches.clone())),
                 status_version: Arc::default(),
+                applies: Arc::default(),
                 foreign_children: Foreign::default(),
                 is_pruning_deferred: AtomicBool::new(false),
             })
@@ -339,11 +396,21 @@ impl<K: KnownKind + Send + Sync + 'static> ControlLoop for Controller<K> {
     }
 
     fn sources(&self, sources: &mut Sources<ObjectKey>) {
-        sources.objects(&self.objects);
+        let changes = self.partial_caches.subscribe(&self.objects);
+        sources.deltas(changes, |object| vec![key_of(object)]);
         self.sources.iter().for_each(|add| add(sources));
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next, Self::Error> {
+        if !self.partial_caches.have_synced(key) {
+            let may_exist = self.objects.get(key).is_some();
+            return Ok(if may_exist {
+                retry_soon(Next::Done)
+            } else {
+                Next::Done
+            });
+        }
+
         // This also precedes the end of a record, since a new object may take the name.
         let record = self.record(key);
         let is_current = luthier_env::select! {
@@ -361,9 +428,15 @@ impl<K: KnownKind + Send + Sync + 'static> ControlLoop for Controller<K> {
         let status = record.status_version.clone();
         let writes = record.writes.clone();
         let types = object.type_meta().filter(|_| self.is_local(key, &object));
+        let repeats = self.encode.map(|encode| {
+            let object = object.clone();
+            Repeats::new(&record.applies, version_of(&*object), move || {
+                encode(&object)
+            })
+        });
         let writer = self
             .writer
-            .tracking(cx, object.meta(), types, status, writes);
+            .tracking(cx, object.meta(), types, status, writes, repeats);
         let step = self.step(object, writer.clone(), &record);
         let next = recorded(record.writes.clone(), step).await?;
 

@@ -16,7 +16,7 @@ use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, core::PartialObjectMeta, discovery::ApiResource};
 use luthier_core::{Cache, Delta, MemoryCache, Packing};
-use luthier_env::{Env, Impact, lock};
+use luthier_env::{Cancel, Env, Impact, lock};
 use serde::Serialize;
 use std::{
     any::{Any, TypeId},
@@ -175,6 +175,10 @@ impl<K: CachedResource> Cache<ObjectKey, K> for InformerCache<K> {
 
     fn ready(&self) -> BoxFuture<'static, ()> {
         self.observed(0)
+    }
+
+    fn ready_in_part(&self) -> BoxFuture<'static, Box<dyn Fn(&ObjectKey) -> bool + Send + Sync>> {
+        Box::pin(shards::ready_in_part(self.watches.clone()))
     }
 
     fn observed(&self, version: u64) -> BoxFuture<'static, ()> {
@@ -431,12 +435,14 @@ impl Informers {
         };
         let types = collection.types.clone();
         let lost = lost_version.clone();
+        let omits_fields = omitted != Arc::default();
         let reflector = Reflector {
             env: env.clone(),
             client: self.inner.client.clone(),
             collection: collection.clone(),
             cache: Writer::new(env, subject, types, omitted, sink.clone(), lost),
             optional: optional.clone(),
+            forbidden: Cancel::new(),
             name: name.to_owned(),
             check,
         };
@@ -446,8 +452,10 @@ impl Informers {
             collection,
             sink,
             version: reflector.cache.version.clone(),
+            forbidden: reflector.forbidden.clone(),
             task: reflector.spawn(),
             optional,
+            omits_fields,
             lost_version,
             unknown_index: OnceLock::new(),
         });

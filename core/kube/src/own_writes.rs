@@ -6,7 +6,7 @@
 
 mod recording;
 
-pub(crate) use recording::{recorded, recording};
+pub(crate) use recording::{Write, recorded, recording};
 
 use crate::{
     ApiError, ObjectKey,
@@ -109,6 +109,9 @@ impl OwnWrites {
             if current.get(&location) == Some(&pending) {
                 current.remove(&location);
             }
+            if current.is_empty() {
+                *current = BTreeMap::new(); // an emptied map keeps its node, for each idle object
+            }
         }
 
         *lock(&self.statuses) = VecDeque::new();
@@ -156,7 +159,7 @@ impl OwnWrites {
         lock(&self.wanted).take().unwrap_or_default()
     }
 
-    fn want(&self, location: &Location) {
+    pub(crate) fn want(&self, location: &Location) {
         if let Some(wanted) = &mut *lock(&self.wanted) {
             wanted.insert(location.clone());
         }

@@ -1,10 +1,10 @@
 //! Predicates that select the updates which wake a loop, and the keys of cached objects.
 
-use crate::{ObjectKey, Objects, key_of};
+use crate::{ObjectKey, Objects, controller_of, key_of};
 use futures::{future::BoxFuture, stream::BoxStream};
 use kube::{Resource, ResourceExt};
 use luthier_core::{Cache, Delta};
-use std::{fmt, sync::Arc};
+use std::{fmt, ops::Deref, sync::Arc};
 
 /// An extension trait for [`Objects`].
 pub trait ObjectsExt<K> {
@@ -35,6 +35,30 @@ pub trait ObjectsExt<K> {
     /// Returns the keys of the objects that `index` maps to `value`. Use it to find the objects
     /// that refer to a changed one.
     fn keys_by_index(&self, index: &str, value: &str) -> Vec<ObjectKey>;
+
+    /// Returns the objects whose controller is `owner`, sorted by key. It reads an index, so its
+    /// cost does not grow with the cache. An owner without a UID has none.
+    ///
+    /// ```
+    /// use k8s_openapi::api::{apps::v1::ReplicaSet, core::v1::Pod};
+    /// use luthier_kube::{Objects, ObjectsExt};
+    ///
+    /// fn replicas(pods: &Objects<Pod>, set: &ReplicaSet) -> usize {
+    ///     pods.controlled_by(set).len()
+    /// }
+    /// ```
+    fn controlled_by(&self, owner: &impl Resource) -> Vec<Arc<K>>
+    where
+        Self: Deref<Target = dyn Cache<ObjectKey, K>>,
+        K: Resource + 'static,
+    {
+        let Some(uid) = &owner.meta().uid else {
+            return vec![];
+        };
+        let mut children = self.by_index("owner", uid);
+        children.retain(|child| controller_of(&**child).is_some_and(|it| it.uid == *uid));
+        children
+    }
 }
 
 impl<K: Resource + Send + Sync + 'static> ObjectsExt<K> for Objects<K> {
@@ -127,6 +151,10 @@ impl<K: Resource + Send + Sync + 'static> Cache<ObjectKey, K> for Filtered<K> {
 
     fn ready(&self) -> BoxFuture<'static, ()> {
         self.objects.ready()
+    }
+
+    fn ready_in_part(&self) -> BoxFuture<'static, Box<dyn Fn(&ObjectKey) -> bool + Send + Sync>> {
+        self.objects.ready_in_part()
     }
 
     fn observed(&self, version: u64) -> BoxFuture<'static, ()> {

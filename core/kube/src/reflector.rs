@@ -12,7 +12,7 @@ use kube::{
     core::{Status, watch::Bookmark},
 };
 use luthier_core::error_chain;
-use luthier_env::{Backoff, Check, Env, Task};
+use luthier_env::{Backoff, Cancel, Check, Env, Task};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::{
@@ -48,6 +48,7 @@ pub(crate) struct Reflector {
     pub(crate) cache: Writer,
     /// Whether a resource that is not served counts as empty.
     pub(crate) optional: Arc<AtomicBool>,
+    pub(crate) forbidden: Cancel,
     pub(crate) name: String,
     pub(crate) check: Check,
 }
@@ -139,6 +140,9 @@ impl Reflector {
                 self.check.passed();
             } else {
                 self.check.failed(describe(&error));
+            }
+            if error.status() == Some(403) {
+                self.forbidden.cancel();
             }
             let longest = BACKOFF.nth(progress.failures);
             let wait = longest.mul_f64(0.5 + rng.unit() / 2.0);

@@ -1,6 +1,12 @@
 //! Requests for one object of any kind and scope. They are compiled once for all kinds.
 
-use crate::{ApiError, location::Location, repair};
+use crate::{
+    ApiError,
+    location::Location,
+    own_writes::{OwnWrites, Write},
+    repair,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::{
     Client, Error, Resource,
     api::{
@@ -9,8 +15,12 @@ use kube::{
     },
     core::{ListMeta, ObjectMeta, Request, Status, request},
 };
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// The revision of an empty store. No object has it, so an apply with it can only create.
 pub(crate) const ABSENT_VERSION: &str = "1";
@@ -20,6 +30,38 @@ pub(crate) struct Target<'a> {
     client: &'a Client,
     collection: Request,
     name: String,
+    /// The record of the reconcile that sends the requests.
+    writes: Option<&'a Arc<OwnWrites>>,
+}
+
+/// The response to a write.
+pub(crate) struct Reply {
+    pub(crate) text: String,
+    pub(crate) stored: Stored,
+}
+
+/// The part of an object's metadata that shows the effect of a write. It is much cheaper to decode
+/// than the whole, which has `managedFields`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Stored {
+    pub(crate) name: Option<String>,
+    pub(crate) uid: Option<String>,
+    pub(crate) resource_version: Option<String>,
+    pub(crate) owner_references: Option<Vec<OwnerReference>>,
+    pub(crate) deletion_timestamp: Option<IgnoredAny>,
+    pub(crate) finalizers: Option<Vec<IgnoredAny>>,
+}
+
+impl Stored {
+    pub(crate) fn of(json: &str) -> Result<Self, Error> {
+        #[derive(Deserialize)]
+        struct Object {
+            #[serde(default)]
+            metadata: Stored,
+        }
+        Ok(decode::<Object>(json)?.metadata)
+    }
 }
 
 impl<'a> Target<'a> {
@@ -33,7 +75,13 @@ impl<'a> Target<'a> {
             client,
             collection: Request::new(K::url_path(kind, namespace)),
             name: name.to_owned(),
+            writes: None,
         }
+    }
+
+    /// Records the writes to the object in `writes`.
+    pub(crate) fn recorded_in(self, writes: Option<&'a Arc<OwnWrites>>) -> Self {
+        Self { writes, ..self }
     }
 
     pub(crate) fn location(&self) -> Location {
@@ -55,7 +103,7 @@ impl<'a> Target<'a> {
         let params = PatchParams::default().dry_run();
         let patch = Patch::Merge(&json!({}));
         let request = self.collection.patch(&self.name, &params, &patch);
-        self.send("patch", request).await
+        Ok(self.write("patch", request).await?.text)
     }
 
     /// Reads the object with the verb `patch` on its status.
@@ -64,7 +112,7 @@ impl<'a> Target<'a> {
         let patch = Patch::Merge(&json!({}));
         let collection = &self.collection;
         let request = collection.patch_subresource("status", &self.name, &params, &patch);
-        self.send("patch_status", request).await
+        Ok(self.write("patch_status", request).await?.text)
     }
 
     /// Returns the result of a `dry_run` as the object's present state, or `None` if it is gone.
@@ -88,57 +136,53 @@ impl<'a> Target<'a> {
     pub(crate) async fn find_at(&self, version: &str) -> Result<Value, Error> {
         let params = ListParams::default().fields(&name_selector(&self.name));
         let params = params.at(version).matching(VersionMatch::Exact);
-        let list = self.send("list", self.collection.list(&params)).await?;
+        let list = self.read("list", self.collection.list(&params)).await?;
         Ok(decode::<Value>(&list)?["items"][0].clone())
     }
 
-    pub(crate) async fn create(&self, object: &Value) -> Result<String, Error> {
+    pub(crate) async fn create(&self, object: &Value) -> Result<Reply, Error> {
         let body = object.to_string().into_bytes();
         let request = self.collection.create(&PostParams::default(), body);
-        self.send("create", request).await
+        self.write("create", request).await
     }
 
     /// Deletes the object and its dependents, or fails with a conflict if it is not as `known`.
-    pub(crate) async fn delete_unchanged(&self, known: &ObjectMeta) -> Result<String, Error> {
+    pub(crate) async fn delete_unchanged(&self, known: &ObjectMeta) -> Result<Reply, Error> {
         let params = DeleteParams::background().preconditions(Preconditions {
             uid: known.uid.clone(),
             resource_version: known.resource_version.clone(),
         });
         let request = self.collection.delete(&self.name, &params);
-        self.send("delete", request).await
+        self.write("delete", request).await
     }
 
     pub(crate) async fn get(&self) -> Result<String, Error> {
         let request = self.collection.get(&self.name, &GetParams::default());
-        self.send("get", request).await
+        self.read("get", request).await
     }
 
-    pub(crate) async fn merge(&self, patch: &Value) -> Result<String, Error> {
+    pub(crate) async fn merge(&self, patch: &Value) -> Result<Reply, Error> {
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
         let request = self.collection.patch(&self.name, &params, &patch);
-        self.send("patch", request).await
+        self.write("patch", request).await
     }
 
-    pub(crate) async fn apply(&self, manager: &str, object: &Value) -> Result<String, Error> {
+    pub(crate) async fn apply(&self, manager: &str, object: &Value) -> Result<Reply, Error> {
         let params = PatchParams::apply(manager).force();
         let patch = Patch::Apply(object);
         let request = self.collection.patch(&self.name, &params, &patch);
-        self.send("patch", request).await
+        self.write("patch", request).await
     }
 
-    pub(crate) async fn apply_status(
-        &self,
-        manager: &str,
-        object: &Value,
-    ) -> Result<String, Error> {
+    pub(crate) async fn apply_status(&self, manager: &str, object: &Value) -> Result<Reply, Error> {
         let params = PatchParams::apply(manager).force();
         let patch = Patch::Apply(object);
         let collection = &self.collection;
         let request = collection.patch_subresource("status", &self.name, &params, &patch);
-        self.send("patch_status", request).await
+        self.write("patch_status", request).await
     }
 
-    async fn send(
+    async fn read(
         &self,
         verb: &'static str,
         request: Result<http::Request<Vec<u8>>, request::Error>,
@@ -146,6 +190,30 @@ impl<'a> Target<'a> {
         let mut request = request.map_err(Error::BuildRequest)?;
         request.extensions_mut().insert(verb);
         self.client.request_text(request).await
+    }
+
+    async fn write(
+        &self,
+        verb: &'static str,
+        request: Result<http::Request<Vec<u8>>, request::Error>,
+    ) -> Result<Reply, Error> {
+        let mut request = request.map_err(Error::BuildRequest)?;
+        request.extensions_mut().insert(verb);
+        let mut write = self.writes.and_then(|it| Write::begin(it, &mut request));
+        if let Some(write) = &mut write {
+            write.learn_body(request.body());
+        }
+
+        let reply = self.client.request_text(request).await.and_then(|text| {
+            let stored = Stored::of(&text)?;
+            Ok(Reply { text, stored })
+        });
+        match (write, &reply) {
+            (Some(write), Ok(reply)) => write.end(200, &reply.stored),
+            (Some(write), Err(Error::Api(status))) => write.end(status.code, &Stored::default()),
+            _ => {}
+        }
+        reply
     }
 }
 

@@ -1,11 +1,12 @@
 //! One cache that is filled by a watch for each of several namespaces.
 
-use crate::{ObjectKey, sink::Sink};
-use futures::future::BoxFuture;
+use crate::{ObjectKey, sink::Sink, watch::Watch};
+use futures::future::{BoxFuture, pending, select_all};
 use kube::core::{ObjectMeta, TypeMeta};
 use luthier_core::{Cache, MemoryCache};
 use luthier_env::lock;
 use std::{
+    any::Any,
     collections::BTreeSet,
     sync::{Arc, Mutex},
 };
@@ -27,6 +28,32 @@ pub(crate) fn split(whole: Arc<dyn Sink>, namespaces: Vec<String>) -> Vec<Arc<dy
         })
     };
     namespaces.into_iter().enumerate().map(shard).collect()
+}
+
+/// Implements [`Cache::ready_in_part`] for a cache that `watches` fill.
+pub(crate) async fn ready_in_part(
+    watches: Arc<[Arc<Watch>]>,
+) -> Box<dyn Fn(&ObjectKey) -> bool + Send + Sync> {
+    let is_synced = |watch: &Arc<Watch>| watch.sink.is_synced();
+    if watches.len() == 1 {
+        return pending().await;
+    }
+    for watch in &*watches {
+        luthier_env::select! {
+            () = watch.sink.reached(0) => {}
+            () = watch.forbidden.cancelled() => {}
+        }
+    }
+    // A role may be granted later, so even a cache that is all forbidden can come to have a part.
+    select_all(watches.iter().map(|watch| watch.sink.reached(0))).await;
+    if watches.iter().all(is_synced) {
+        return pending().await;
+    }
+
+    Box::new(move |key| {
+        let holds_key = |it: &&Arc<Watch>| it.collection.location.key.namespace == key.namespace;
+        watches.iter().find(holds_key).is_some_and(is_synced) || watches.iter().all(is_synced)
+    })
 }
 
 #[derive(Debug)]
@@ -56,6 +83,10 @@ impl Sink for Shard {
 
     fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta> {
         self.whole.metadata(key)
+    }
+
+    fn copy(&self, key: &ObjectKey) -> Option<Box<dyn Any>> {
+        self.whole.copy(key)
     }
 
     fn keys_in(&self, namespace: &str) -> Vec<ObjectKey> {

@@ -29,6 +29,8 @@ const CHECK_NAME: &str = "undecodable-object";
 pub(crate) trait Sink: Debug + Send + Sync {
     fn put(&self, json: &str, types: &TypeMeta) -> serde_json::Result<(ObjectKey, u64)>;
     fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta>;
+    /// Returns a clone of an object, in the type of the cache.
+    fn copy(&self, key: &ObjectKey) -> Option<Box<dyn Any>>;
     /// Returns the keys in `namespace`, or all if it is empty.
     fn keys_in(&self, namespace: &str) -> Vec<ObjectKey>;
     fn remove(&self, key: &ObjectKey);
@@ -70,6 +72,10 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
 
     fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta> {
         Some(self.get(key)?.meta().clone())
+    }
+
+    fn copy(&self, key: &ObjectKey) -> Option<Box<dyn Any>> {
+        Some(Box::new(K::clone(&*self.get(key)?)))
     }
 
     fn keys_in(&self, namespace: &str) -> Vec<ObjectKey> {

@@ -2,7 +2,7 @@
 
 use crate::{collection::Collection, location::Location, sink::Sink};
 use kube::Client;
-use luthier_env::{Check, Task, lock};
+use luthier_env::{Cancel, Check, Task, lock};
 use std::{
     fmt,
     sync::{
@@ -20,6 +20,9 @@ pub(crate) struct Watch {
     pub(crate) sink: Arc<dyn Sink>,
     pub(crate) task: Task<()>,
     pub(crate) optional: Arc<AtomicBool>,
+    pub(crate) omits_fields: bool,
+    /// Cancelled once the server has forbidden a read.
+    pub(crate) forbidden: Cancel,
     /// The version up to which the cache has all changes.
     pub(crate) version: Arc<AtomicU64>,
     /// Non-zero while the server is behind a version that it had previously reached.

@@ -2,7 +2,10 @@
 
 mod owner;
 mod ownership;
+mod repeats;
 mod status;
+
+pub(crate) use repeats::{Fingerprints, Repeats};
 
 use crate::{
     ApiError, ObjectKey,
@@ -24,6 +27,7 @@ use luthier_core::Ctx;
 use luthier_env::{Cancel, Env, lock};
 use owner::Owner;
 use ownership::Ownership;
+use repeats::Part;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use status::OwnStatuses;
@@ -31,10 +35,11 @@ use std::{
     collections::BTreeSet,
     fmt,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
+use tokio::runtime::Handle;
 
 /// The annotation on the children that a pruning controller has applied. Its value is the
 /// controller's name. A field manager alone proves too little, since any client may use that name.
@@ -89,6 +94,10 @@ struct Reconcile {
     types: Option<TypeMeta>,
     key: ObjectKey,
     writes: Arc<OwnWrites>,
+    /// The result of [`Writer::client`]. It has a task in `runtime`, so it is built at its first use.
+    client: OnceLock<Client>,
+    runtime: Handle,
+    repeats: Option<Repeats>,
     /// Whether a write was refused, because the reconcile saw a state that has passed.
     is_outdated: AtomicBool,
     /// The newest version that a write of the object's status returned.
@@ -145,7 +154,14 @@ impl Writer {
     /// Returns the client, for all other requests. A [`Controller`](crate::Controller) reads the
     /// writes of this client as it reads those of the writer.
     pub fn client(&self) -> Client {
-        self.client.clone()
+        let Some(reconcile) = &self.reconcile else {
+            return self.client.clone();
+        };
+        let client = reconcile.client.get_or_init(|| {
+            let _entered = reconcile.runtime.enter();
+            recording(self.client.clone(), Some(reconcile.writes.clone()))
+        });
+        client.clone()
     }
 
     /// Exempts `child`, as read from a cache or the API, from
@@ -260,6 +276,7 @@ impl Writer {
         types: Option<TypeMeta>,
         status_version: Arc<AtomicU64>,
         writes: Arc<OwnWrites>,
+        repeats: Option<Repeats>,
     ) -> Self {
         let reconcile = Reconcile {
             uid: object.uid.clone(),
@@ -269,7 +286,10 @@ impl Writer {
                 object.namespace.as_deref().unwrap_or_default(),
                 object.name.as_deref().unwrap_or_default(),
             ),
-            writes: writes.clone(),
+            writes,
+            client: OnceLock::new(),
+            runtime: Handle::current(),
+            repeats,
             is_outdated: AtomicBool::new(false),
             status_version,
             kept_uids: Mutex::default(),
@@ -277,7 +297,6 @@ impl Writer {
             unfinished_applies: AtomicUsize::new(0),
         };
         Self {
-            client: recording(self.client.clone(), Some(writes)),
             attempt: cx.attempt,
             cancel: cx.cancel.clone(),
             reconcile: Some(Arc::new(reconcile)),
@@ -371,13 +390,18 @@ impl Writer {
         };
         let meta = object.meta();
         let name = meta.name.as_deref().unwrap_or_default();
-        let kind = K::dynamic_type(&resource);
-        Ok(Target::new::<K>(
-            &self.client,
-            &kind,
-            meta.namespace.as_deref(),
-            name,
-        ))
+        Ok(self.target_at::<K>(&resource, meta.namespace.as_deref(), name))
+    }
+
+    fn target_at<K: KnownKind>(
+        &self,
+        resource: &ApiResource,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> Target<'_> {
+        let writes = self.reconcile.as_ref().map(|reconcile| &reconcile.writes);
+        Target::new::<K>(&self.client, &K::dynamic_type(resource), namespace, name)
+            .recorded_in(writes)
     }
 
     /// Returns the resource of `K`, or else that of the kind which `object` names.
@@ -430,8 +454,14 @@ impl Writer {
             return Err(invalid(fault));
         }
         tracing::debug!(kind, namespace, name, "applying the object");
-        let target = Target::new::<K>(&self.client, &K::dynamic_type(resource), namespace, name);
+        let target = self.target_at::<K>(resource, namespace, name);
         self.identify_if_reconciled(kind, &target.location(), &mut object["metadata"]);
+        let apply = self.repeatable(&target, Part::Object, &object);
+        if let Some(unchanged) = apply.as_ref().and_then(|it| it.skip(&self.ownership)) {
+            self.finish_apply();
+            return Ok(unchanged);
+        }
+
         let owners = Owner::all_in(&object["metadata"], controller, self.reconcile.as_deref());
         let stored = if owners.is_empty() {
             target.apply(self.manager(), &object).await
@@ -442,7 +472,9 @@ impl Writer {
         if stored.as_ref().is_err_and(ApiError::is_not_found) {
             self.discovery.forget(resource);
         }
-        serde_json::from_str(&stored?).map_err(Error::SerdeError)
+        let reply = stored?;
+        apply.inspect(|it| it.remember(&reply.stored));
+        serde_json::from_str(&reply.text).map_err(Error::SerdeError)
     }
 }
 

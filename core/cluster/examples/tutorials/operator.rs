@@ -28,6 +28,7 @@ async fn publish(site: Arc<Site>, writer: Writer) -> ReconcileResult {
 fn sites(parts: &Parts) -> Controller<Site> {
     Controller::new("sites", parts, &parts.informers.all(), publish)
         .owns(&parts.informers.all::<ConfigMap>())
+        .skips_repeated_applies()
 }
 
 fn operator(env: Env, client: kube::Client) -> Operator {

@@ -1,9 +1,9 @@
-//! A client that records its writes.
+//! The recording of a write, and a client that records all of its own.
 
 use super::{Outcome, OwnWrites, SentStatus};
-use crate::{location::Location, requests::metadata_in};
-use http::{Method, Request, Response, StatusCode};
-use kube::{Client, Error, client::Body, core::ObjectMeta};
+use crate::{location::Location, requests::Stored};
+use http::{Method, Request, Response};
+use kube::{Client, Error, client::Body};
 use std::sync::Arc;
 use tower::service_fn;
 
@@ -47,52 +47,33 @@ async fn send(
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Error> {
     let writes = writes.or_else(|| CURRENT.try_with(Arc::clone).ok());
-    let Some(mut write) = writes.and_then(|writes| Write::begin(writes, &request)) else {
+    let Some(mut write) = writes.and_then(|writes| Write::begin(&writes, &mut request)) else {
         return client.send(request).await;
     };
-    request.extensions_mut().insert(Recorded);
-
-    let method = request.method().clone();
-    if method == Method::POST
-        && write.location.key.name.is_empty()
-        && let Some(body) = request.body().try_clone()
-    {
-        write.learn_name(&metadata_of(&body.collect_bytes().await?));
-        write.writes.want(&write.location);
+    if let Some(body) = request.body().try_clone() {
+        write.learn_body(&body.collect_bytes().await?);
     }
 
-    let status_body = request.body().try_clone().filter(|_| write.is_status);
     let (head, body) = client.send(request).await?.into_parts();
     let body = body.collect_bytes().await?;
-    let stored = metadata_of(&body);
-    write.learn_name(&stored);
-    write.outcome = match outcome_of(&method, head.status, &stored) {
-        Some(_) if write.location.key.name.is_empty() => Some(Outcome::Unknown),
-        outcome => outcome,
-    };
-    if let (Some(sent), Some(uid), Some(Outcome::Stored(version))) =
-        (status_body, stored.uid, write.outcome)
-    {
-        let body = sent.collect_bytes().await?.to_vec();
-        write
-            .writes
-            .record_status(SentStatus { uid, version, body });
-    }
+    write.end(head.status.as_u16(), &metadata_of(&body));
     Ok(Response::from_parts(head, body.into()))
 }
 
 /// A guard that records a write however its request ends.
-struct Write {
+pub(crate) struct Write {
     writes: Arc<OwnWrites>,
+    method: Method,
     location: Location,
     is_status: bool,
+    status_body: Option<Vec<u8>>,
     /// `None` if the server has rejected the write.
     outcome: Option<Outcome>,
 }
 
 impl Write {
     /// Returns `None` unless `request` may change a cached object.
-    fn begin(writes: Arc<OwnWrites>, request: &Request<Body>) -> Option<Self> {
+    pub(crate) fn begin<B>(writes: &Arc<OwnWrites>, request: &mut Request<B>) -> Option<Self> {
         if request.method().is_safe() || request.extensions().get::<Recorded>().is_some() {
             return None;
         }
@@ -102,18 +83,49 @@ impl Write {
         }
 
         let mut parameters = request.uri().query().unwrap_or_default().split('&');
-        let is_relevant = !parameters.any(|parameter| parameter == "dryRun=All")
-            && !UNSTORED.contains(&subresource)
-            && !writes.watches.covering(&location).is_empty();
-        is_relevant.then(|| Self {
-            writes,
+        if parameters.any(|parameter| parameter == "dryRun=All")
+            || UNSTORED.contains(&subresource)
+            || writes.watches.covering(&location).is_empty()
+        {
+            return None;
+        }
+        let is_status = subresource == "status";
+        request.extensions_mut().insert(Recorded);
+        Some(Self {
+            writes: writes.clone(),
+            method: request.method().clone(),
             location,
-            is_status: subresource == "status",
+            is_status,
+            status_body: None,
             outcome: Some(Outcome::Unknown),
         })
     }
 
-    fn learn_name(&mut self, metadata: &ObjectMeta) {
+    /// Keeps the name of a new object, or the body of a write to a status.
+    pub(crate) fn learn_body(&mut self, body: &[u8]) {
+        if self.method == Method::POST && self.location.key.name.is_empty() {
+            self.learn_name(&metadata_of(body));
+            self.writes.want(&self.location);
+        }
+        self.status_body = self.is_status.then(|| body.to_vec());
+    }
+
+    /// Records the response, which has the HTTP status `code`.
+    pub(crate) fn end(mut self, code: u16, stored: &Stored) {
+        self.learn_name(stored);
+        self.outcome = match outcome_of(&self.method, code, stored) {
+            Some(_) if self.location.key.name.is_empty() => Some(Outcome::Unknown),
+            outcome => outcome,
+        };
+        if let Some(Outcome::Stored(version)) = self.outcome
+            && let Some(body) = self.status_body.take()
+            && let Some(uid) = stored.uid.clone()
+        {
+            self.writes.record_status(SentStatus { uid, version, body });
+        }
+    }
+
+    fn learn_name(&mut self, metadata: &Stored) {
         if let Some(name) = &metadata.name {
             self.location.key.name.clone_from(name);
         }
@@ -130,15 +142,15 @@ impl Drop for Write {
 }
 
 /// Returns empty metadata for a body that is no object, which leaves the outcome unknown.
-fn metadata_of(body: &[u8]) -> ObjectMeta {
-    metadata_in(&String::from_utf8_lossy(body)).unwrap_or_default()
+fn metadata_of(body: &[u8]) -> Stored {
+    Stored::of(&String::from_utf8_lossy(body)).unwrap_or_default()
 }
 
-fn outcome_of(method: &Method, status: StatusCode, stored: &ObjectMeta) -> Option<Outcome> {
-    if method == Method::DELETE && (status.is_success() || status == StatusCode::NOT_FOUND) {
+fn outcome_of(method: &Method, code: u16, stored: &Stored) -> Option<Outcome> {
+    if method == Method::DELETE && matches!(code, 200..300 | 404) {
         return Some(Outcome::Deleted);
     }
-    if status.is_client_error() {
+    if (400..500).contains(&code) {
         return None;
     }
 

@@ -10,7 +10,7 @@ use super::{Writer, owner::Owner, text};
 use crate::{
     error::ALREADY_OWNED,
     location::Location,
-    requests::{ABSENT_VERSION, Target, is_conflict_of_object, metadata_in},
+    requests::{ABSENT_VERSION, Reply, Stored, Target, is_conflict_of_object},
     sources::group,
     watch::Watches,
 };
@@ -23,6 +23,7 @@ use luthier_env::lock;
 use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::{
+    any::Any,
     collections::BTreeMap,
     sync::{
         Mutex,
@@ -68,7 +69,7 @@ impl Ownership {
         target: &Target<'_>,
         owners: &[Owner],
         child: Value,
-    ) -> Result<String, Error> {
+    ) -> Result<Reply, Error> {
         let location = target.location();
         let required = text(&child["metadata"], "resourceVersion");
         let mut observed = self.newest(&location);
@@ -106,9 +107,9 @@ impl Ownership {
 
             let may_retry = required.is_none() && attempt < MAX_ATTEMPTS;
             let conflict = match target.apply(writer.manager(), &patch).await {
-                Ok(stored) => {
-                    self.remember(location, metadata_in(&stored)?.into());
-                    return Ok(stored);
+                Ok(reply) => {
+                    self.remember(location, Observed::from(&reply.stored));
+                    return Ok(reply);
                 }
                 Err(error) if is_conflict_of_object(&error) && may_retry => error,
                 Err(error) => return Err(error),
@@ -121,6 +122,13 @@ impl Ownership {
             observed = current;
             attempt += 1;
         }
+    }
+
+    /// Returns the copies of a child in the caches that hold whole objects, in their own types.
+    pub(super) fn cached(&self, location: &Location) -> impl Iterator<Item = Box<dyn Any>> {
+        let whole = self.watches.covering(location).into_iter();
+        let whole = whole.filter(|watch| !watch.omits_fields);
+        whole.filter_map(|watch| watch.sink.copy(&location.key))
     }
 
     /// Returns the newest known state of a child, or `None` if it is unknown or gone.
@@ -189,6 +197,16 @@ impl From<ObjectMeta> for Observed {
     }
 }
 
+impl From<&Stored> for Observed {
+    fn from(stored: &Stored) -> Self {
+        Self {
+            uid: stored.uid.clone(),
+            version: stored.resource_version.clone().unwrap_or_default(),
+            owners: stored.owner_references.clone().unwrap_or_default(),
+        }
+    }
+}
+
 fn version_in(observed: &Option<Observed>) -> &str {
     observed.as_ref().map_or(ABSENT_VERSION, |o| &o.version)
 }
@@ -213,7 +231,8 @@ fn remove_reference(child: &mut Value, uid: &str) {
 
 async fn read(target: &Target<'_>) -> Result<Option<Observed>, Error> {
     let text = target.read_by(target.patch_nothing().await).await?;
-    text.map(|text| Ok(metadata_in(&text)?.into())).transpose()
+    text.map(|text| Ok(Observed::from(&Stored::of(&text)?)))
+        .transpose()
 }
 
 /// Ignores the UID, so that an owner which was created again gets its predecessor's children.

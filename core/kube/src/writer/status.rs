@@ -4,11 +4,11 @@
 //! it in the status of a custom object. After a conflict, the apply is repeated if the object is
 //! the same one, and nobody else has written its status.
 
-use super::Writer;
+use super::{Writer, repeats::Part};
 use crate::{
     ApiError, key_of,
     kind::{KnownKind, required_types},
-    requests::{Target, decode, is_conflict_of_object, metadata_in},
+    requests::{Reply, Stored, Target, decode, is_conflict_of_object},
     version_of,
 };
 use kube::{
@@ -42,15 +42,13 @@ impl OwnStatuses {
         }
     }
 
-    fn remember(&self, stored: ObjectMeta, seen: String) {
+    fn remember(&self, stored: &Stored, seen: String) {
         let mut all = lock(&self.0);
         if all.len() == MAX_REMEMBERED_STATUSES && !all.contains_key(&stored.uid) {
             all.clear(); // each serves only until its caller reads the object again
         }
-        all.insert(
-            stored.uid,
-            (seen, stored.resource_version.unwrap_or_default()),
-        );
+        let written = stored.resource_version.clone().unwrap_or_default();
+        all.insert(stored.uid.clone(), (seen, written));
     }
 }
 
@@ -84,10 +82,16 @@ impl Writer {
             patch["metadata"]["uid"] = json!(uid);
         }
 
-        tracing::debug!(kind = &*kind, object = ?key_of(object), "applying the status");
         let target = self.target(object).await?;
-        let stored = self.send_status(&target, meta, patch).await?;
-        let stored: K = serde_json::from_str(&stored).map_err(Error::SerdeError)?;
+        let apply = self.repeatable(&target, Part::Status, &patch);
+        if let Some(unchanged) = apply.as_ref().and_then(|it| it.skip_status(meta)) {
+            return Ok(unchanged);
+        }
+
+        tracing::debug!(kind = &*kind, object = ?key_of(object), "applying the status");
+        let reply = self.send_status(&target, meta, patch).await?;
+        apply.inspect(|it| it.remember(&reply.stored));
+        let stored: K = serde_json::from_str(&reply.text).map_err(Error::SerdeError)?;
         if let Some(reconcile) = &self.reconcile
             && stored.meta().uid == reconcile.uid
         {
@@ -104,7 +108,7 @@ impl Writer {
         target: &Target<'_>,
         seen: &ObjectMeta,
         mut patch: Value,
-    ) -> Result<String, Error> {
+    ) -> Result<Reply, Error> {
         let seen_version = match &seen.resource_version {
             Some(version) => version.clone(),
             None if seen.uid.is_none() => return target.apply_status(self.manager(), &patch).await,
@@ -117,10 +121,9 @@ impl Writer {
         loop {
             patch["metadata"]["resourceVersion"] = version.as_str().into();
             let conflict = match target.apply_status(self.manager(), &patch).await {
-                Ok(stored) => {
-                    let stored_metadata = metadata_in(&stored)?;
-                    self.own_statuses.remember(stored_metadata, seen_version);
-                    return Ok(stored);
+                Ok(reply) => {
+                    self.own_statuses.remember(&reply.stored, seen_version);
+                    return Ok(reply);
                 }
                 Err(error) if is_conflict_of_object(&error) && attempt < MAX_ATTEMPTS => error,
                 Err(error) => return Err(error),

@@ -6,8 +6,10 @@ mod finalizers;
 mod informers;
 mod operators;
 mod own_writes;
+mod repeats;
 mod roles;
 mod scenarios;
+mod start;
 mod webhooks;
 mod writes;
 

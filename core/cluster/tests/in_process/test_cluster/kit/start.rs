@@ -1,0 +1,130 @@
+//! The start of a controller that is forbidden to read some of its caches.
+
+use super::api_only;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use kube::ResourceExt;
+use luthier::{
+    core::Next,
+    kube::{Controller, Operator, Parts, key_of},
+    testing::{Process, Result, TestCluster, secs},
+};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
+
+const NAMESPACES: [&str; 3] = ["default", "kube-public", "kube-system"];
+
+/// The namespaces in which the controller has reconciled an object.
+type Seen = Arc<Mutex<BTreeSet<String>>>;
+type AddSecrets = fn(Controller<ConfigMap>, &Parts) -> Controller<ConfigMap>;
+
+async fn allow(c: &TestCluster, namespace: &str, resource: &str) -> Result {
+    let role = format!(
+        "
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ name: {resource} }}
+rules: [{{ apiGroups: [''], resources: [{resource}], verbs: [list, watch] }}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ name: {resource} }}
+roleRef: {{ apiGroup: rbac.authorization.k8s.io, kind: Role, name: {resource} }}
+subjects: [{{ kind: ServiceAccount, name: op, namespace: default }}]"
+    );
+    c.apply_yaml_in(namespace, &role).await
+}
+
+/// Starts a controller for one ConfigMap in each namespace.
+async fn start(c: &TestCluster, add_secrets: AddSecrets) -> Result<(Process, Seen)> {
+    let map = "{ apiVersion: v1, kind: ConfigMap, metadata: { name: a } }";
+    for namespace in NAMESPACES {
+        c.apply_yaml_in(namespace, map).await?;
+    }
+    let seen = Seen::default();
+    let record = seen.clone();
+    let make = move |parts: &Parts| {
+        let record = record.clone();
+        let maps = parts.informers.of().namespaces(NAMESPACES).start();
+        let reconcile = move |map: Arc<ConfigMap>, _| {
+            record.lock().unwrap().extend(map.namespace());
+            async { Ok(Next::Done) }
+        };
+        add_secrets(Controller::new("maps", parts, &maps, reconcile), parts)
+    };
+    let run = move |env, client| Operator::new(env, client).with_loop(make.clone()).run();
+    let process = c.process_with_env("op", c.service_account("default", "op"), run);
+    Ok((process, seen))
+}
+
+async fn after_a_minute(c: &TestCluster, seen: &Seen) -> Vec<String> {
+    c.sleep(secs(60)).await;
+    seen.lock().unwrap().iter().cloned().collect()
+}
+
+#[test]
+fn object_waits_for_its_own_namespace_in_each_cache_and_not_for_a_forbidden_one() {
+    api_only().run(1, async |c| {
+        allow(&c, "default", "configmaps").await?;
+        allow(&c, "kube-public", "configmaps").await?;
+        let (_op, seen) = start(&c, |controller, parts| {
+            controller.owns(
+                &parts
+                    .informers
+                    .of::<Secret>()
+                    .namespaces(NAMESPACES)
+                    .start(),
+            )
+        })
+        .await?;
+        assert!(after_a_minute(&c, &seen).await.is_empty());
+
+        allow(&c, "default", "secrets").await?;
+        allow(&c, "kube-system", "secrets").await?;
+        assert_eq!(after_a_minute(&c, &seen).await, ["default"]);
+        allow(&c, "kube-public", "secrets").await?;
+        assert_eq!(after_a_minute(&c, &seen).await, ["default", "kube-public"]);
+        allow(&c, "kube-system", "configmaps").await?;
+        assert_eq!(after_a_minute(&c, &seen).await, NAMESPACES);
+        Ok(())
+    });
+}
+
+#[test]
+fn forbidden_cache_holds_the_controller_that_watches_it_even_when_another_syncs_twice() {
+    api_only().run(1, async |c| {
+        allow(&c, "default", "configmaps").await?;
+        let (_op, seen) = start(&c, |controller, parts| {
+            controller.watches(&parts.informers.all::<Secret>(), |it| [key_of(it)])
+        })
+        .await?;
+        assert!(after_a_minute(&c, &seen).await.is_empty());
+
+        allow(&c, "kube-public", "configmaps").await?;
+        allow(&c, "kube-system", "configmaps").await?;
+        assert!(after_a_minute(&c, &seen).await.is_empty());
+        Ok(())
+    });
+}
+
+#[test]
+fn cache_that_only_wakes_does_not_hold_the_controller_and_wakes_it_once_allowed() {
+    api_only().run(1, async |c| {
+        allow(&c, "default", "configmaps").await?;
+        c.apply_yaml("{ apiVersion: v1, kind: Secret, metadata: { name: a } }")
+            .await?;
+        let (_op, seen) = start(&c, |controller, parts| {
+            controller.wakes_on(&parts.informers.namespaced::<Secret>("default"), |it| {
+                [key_of(it)]
+            })
+        })
+        .await?;
+        assert_eq!(after_a_minute(&c, &seen).await, ["default"]);
+
+        seen.lock().unwrap().clear();
+        allow(&c, "default", "secrets").await?;
+        assert_eq!(after_a_minute(&c, &seen).await, ["default"]);
+        Ok(())
+    });
+}
