@@ -118,6 +118,10 @@ impl Listener {
         }
     }
 
+    pub(super) fn into_parts(self) -> (UnixListener, String) {
+        (self.socket, self.name)
+    }
+
     /// Returns the new connection of `root` or a descendant, and the ID of that process. Any local
     /// process can reach an abstract socket.
     pub(super) fn accept(&self, root: u32) -> io::Result<(UnixStream, u32)> {

@@ -4,7 +4,9 @@
 //! sockets in place of a TCP socket, and the simulation takes the other end when it connects. Where
 //! the system lacks this facility, as before Linux 5.9, such code gets no network socket at all.
 
+mod files;
 mod filter;
+mod inbound;
 mod redirect;
 
 pub(super) use filter::Filter;
@@ -12,8 +14,11 @@ pub(super) use redirect::Redirector;
 
 use super::{
     address::{decode, encode, ephemeral_port},
-    descriptors, real,
+    descriptors,
+    mounts::Mounts,
+    real,
 };
+use inbound::Inbound;
 use libc::{
     c_int, c_long, pollfd, seccomp_notif, seccomp_notif_addfd, seccomp_notif_resp, socklen_t,
 };
@@ -55,17 +60,22 @@ pub(super) struct Notifier {
     /// By the inode of the process's end.
     sockets: BTreeMap<u64, StandIn>,
     opened: u32,
+    inbound: Inbound,
+    mounts: Mounts,
+    /// The number of inotify(7) watches on files of `mounts`.
+    watches: c_int,
 }
 
 /// A [`Notifier`] whose command has not been spawned yet.
 pub(super) struct PendingNotifier {
     socket: UnixStream,
     allows_unix: bool,
+    mounts: Mounts,
 }
 
 struct StandIn {
     own_end: UnixStream,
-    port: u16,
+    local: SocketAddr,
     peer: Option<SocketAddr>,
 }
 
@@ -83,19 +93,35 @@ impl PendingNotifier {
             allows_unix: self.allows_unix,
             sockets: BTreeMap::new(),
             opened: 0,
+            inbound: Inbound::default(),
+            mounts: self.mounts,
+            watches: 0,
         }
     }
 }
 
 impl Notifier {
     /// Confines `command`. No later `pre_exec` function may use a network socket.
-    pub(super) fn install(command: &mut Command, allows_unix: bool) -> io::Result<PendingNotifier> {
+    ///
+    /// With `pod`, its processes can also listen, and see the read-only ones of those mounts.
+    pub(super) fn install(
+        command: &mut Command,
+        allows_unix: bool,
+        pod: Option<Mounts>,
+    ) -> io::Result<PendingNotifier> {
         static IS_KERNEL_RECENT: LazyLock<bool> = LazyLock::new(is_kernel_recent);
-        Self::install_filter(
-            command,
-            IS_KERNEL_RECENT.then(Filter::reporting),
-            allows_unix,
-        )
+        let mut further_calls = vec![];
+        if let Some(mounts) = &pod {
+            further_calls.extend(inbound::CALLS);
+            if mounts.iter().next().is_some() {
+                further_calls.extend(files::CALLS);
+            }
+        }
+        let filter = IS_KERNEL_RECENT.then(|| Filter::reporting(&further_calls));
+        Ok(PendingNotifier {
+            mounts: pod.unwrap_or_default(),
+            ..Self::install_filter(command, filter, allows_unix)?
+        })
     }
 
     fn install_filter(
@@ -123,6 +149,7 @@ impl Notifier {
         Ok(PendingNotifier {
             socket: own_end,
             allows_unix,
+            mounts: Mounts::default(),
         })
     }
 
@@ -147,6 +174,11 @@ impl Notifier {
     pub(super) fn has_connections(&mut self) -> bool {
         self.forget_closed();
         self.sockets.values().any(|socket| socket.peer.is_some())
+    }
+
+    /// Returns the port and the name of each listener that has opened since the last call.
+    pub(super) fn take_listeners(&mut self) -> Vec<(u16, String)> {
+        std::mem::take(&mut self.inbound.announced)
     }
 
     fn respond(&self, call: &seccomp_notif, answer: io::Result<Answer>) {
@@ -192,16 +224,19 @@ impl Notifier {
         if number == libc::SYS_socket {
             return self.open(call);
         }
+        if files::CALLS.contains(&number) {
+            return self.answer_for_path(call);
+        }
 
         let file = fs::metadata(format!(
             "/proc/{}/fd/{}",
             call.pid, call.data.args[0] as c_int
         ));
-        let Some(inode) = file
-            .ok()
-            .map(|file| file.ino())
-            .filter(|inode| self.sockets.contains_key(inode))
-        else {
+        let inode = file.ok().map(|file| file.ino());
+        if let Some(inode) = inode.filter(|inode| self.inbound.has(*inode)) {
+            return self.answer_inbound(call, inode);
+        }
+        let Some(inode) = inode.filter(|inode| self.sockets.contains_key(inode)) else {
             let is_forbidden = number == libc::SYS_connect && !self.allows_unix;
             return Ok(if is_forbidden {
                 Answer::Fail(libc::EACCES)
@@ -209,13 +244,14 @@ impl Notifier {
                 Answer::Continue
             });
         };
-        let memory = File::options()
-            .read(true)
-            .write(true)
-            .open(format!("/proc/{}/mem", call.pid))?;
-        // The thread still waits, so the file is not that of a later one with its ID.
-        self.control(ID_VALID, &mut { call.id })?;
+        match number {
+            libc::SYS_bind => return self.bind(call, inode),
+            libc::SYS_listen => return self.listen(call, inode),
+            libc::SYS_accept | libc::SYS_accept4 => return Ok(Answer::Fail(libc::EINVAL)),
+            _ => {}
+        }
 
+        let memory = self.memory(call)?;
         let socket = self
             .sockets
             .get_mut(&inode)
@@ -225,7 +261,7 @@ impl Notifier {
             libc::SYS_connect => {
                 return socket.connect(read_address(&memory, address, length)?, connector);
             }
-            libc::SYS_getsockname => Some((Ipv4Addr::LOCALHOST, socket.port).into()),
+            libc::SYS_getsockname => Some(socket.local),
             _ => socket.peer,
         };
         match reported {
@@ -245,23 +281,45 @@ impl Notifier {
         let (own_end, other_end) = UnixStream::pair()?;
         other_end.set_nonblocking(kind & libc::SOCK_NONBLOCK != 0)?;
         let other_end = File::from(OwnedFd::from(other_end));
-        let mut addition = seccomp_notif_addfd {
-            id: call.id,
-            flags: 0,
-            srcfd: other_end.as_raw_fd() as u32,
-            newfd: 0,
-            newfd_flags: (kind & libc::SOCK_CLOEXEC) as u32,
-        };
-        let fd = self.control(ADDFD, &mut addition)?;
+        let fd = self.add_descriptor(call, &other_end, None, kind)?;
 
         self.opened += 1;
         let socket = StandIn {
             own_end,
-            port: ephemeral_port(self.opened),
+            local: (Ipv4Addr::LOCALHOST, ephemeral_port(self.opened)).into(),
             peer: None,
         };
         self.sockets.insert(other_end.metadata()?.ino(), socket);
         Ok(Answer::Return(fd))
+    }
+
+    fn memory(&self, call: &seccomp_notif) -> io::Result<File> {
+        let memory = File::options()
+            .read(true)
+            .write(true)
+            .open(format!("/proc/{}/mem", call.pid))?;
+        // The thread still waits, so the file is not that of a later one with its ID.
+        self.control(ID_VALID, &mut { call.id })?;
+        Ok(memory)
+    }
+
+    /// Gives the caller a copy of `file`, as a new descriptor or in place of one. Of `flags`, only
+    /// `O_CLOEXEC` counts, which equals `SOCK_CLOEXEC`.
+    fn add_descriptor(
+        &self,
+        call: &seccomp_notif,
+        file: &File,
+        replaced: Option<c_int>,
+        flags: c_int,
+    ) -> io::Result<c_int> {
+        let mut addition = seccomp_notif_addfd {
+            id: call.id,
+            flags: replaced.map_or(0, |_| libc::SECCOMP_ADDFD_FLAG_SETFD as u32),
+            srcfd: file.as_raw_fd() as u32,
+            newfd: replaced.unwrap_or(0) as u32,
+            newfd_flags: (flags & libc::O_CLOEXEC) as u32,
+        };
+        self.control(ADDFD, &mut addition)
     }
 
     fn forget_closed(&mut self) {

@@ -41,6 +41,8 @@ const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "LLVM_PROFILE_FILE", "PATH", "R
 pub struct Main {
     code: Code,
     mode: Mode,
+    /// Whether its subprocesses can listen, and see its read-only mounts without a namespace.
+    shares_pod: bool,
     directory: Option<PathBuf>,
     mounts: Mounts,
     args: Vec<OsString>,
@@ -102,6 +104,7 @@ impl Main {
         Self {
             code,
             mode: Mode::Hooked,
+            shares_pod: false,
             directory: None,
             mounts: Mounts::default(),
             args: vec![],
@@ -149,6 +152,14 @@ impl Main {
         if self.is_executable() {
             self.mode = Mode::RealTimeInSandbox;
         }
+        self
+    }
+
+    /// Lets subprocesses listen, and see the read-only mounts even without a mount namespace. Each
+    /// of their calls with a path then waits for the simulation.
+    #[doc(hidden)]
+    pub fn with_shared_pod(mut self) -> Self {
+        self.shares_pod = true;
         self
     }
 
@@ -254,7 +265,11 @@ impl Main {
                 Ok(())
             })
         };
-        Guest::spawn(name, command, listener, library, sandbox)
+        let pod = (self.shares_pod && sandbox.is_none()).then(|| {
+            let imitated = Some(self.mounts.clone()).filter(|_| !Mounts::are_supported());
+            imitated.unwrap_or_default()
+        });
+        Guest::spawn(name, command, listener, library, sandbox, pod)
     }
 
     /// Returns the command with the program's arguments, environment and working directory.

@@ -7,6 +7,7 @@
 use super::{
     executable,
     listener::{Dialer, Listener},
+    mounts::Mounts,
     notifier::Notifier,
     output::{Output, PanicReader},
     protocol::{ACCEPTED, REFUSED, Report, Resume},
@@ -116,6 +117,7 @@ impl Guest {
         listener: Listener,
         library: Option<std::fs::File>,
         sandbox: Option<Sandbox>,
+        pod: Option<Mounts>,
     ) -> io::Result<Self> {
         let is_preloaded = library.is_some();
         let (control, guests_control) = UnixStream::pair()?;
@@ -124,7 +126,7 @@ impl Guest {
         command.stdout(library.map_or_else(|| output.writer(), Ok)?);
         command.stderr(output.writer()?);
         let allows_unix = !is_preloaded && sandbox.is_none();
-        let notifier = Notifier::install(&mut command, allows_unix)?;
+        let notifier = Notifier::install(&mut command, allows_unix, pod)?;
         let program = command.get_program().display().to_string();
         let child = match &sandbox {
             Some(sandbox) => sandbox.spawn(command),
@@ -364,9 +366,13 @@ impl Guest {
     }
 
     fn serve_calls(&mut self, host: &mut dyn Host) -> bool {
-        self.notifier.serve(&mut |address, stream| {
+        let has_served = self.notifier.serve(&mut |address, stream| {
             Ok(host.connect(&address.to_string(), self.sockets.add(stream)?))
-        })
+        });
+        for (port, name) in self.notifier.take_listeners() {
+            self.dialer.add(port, name);
+        }
+        has_served
     }
 
     fn report_event(&self) -> pollfd {

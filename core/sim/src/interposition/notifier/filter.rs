@@ -32,17 +32,23 @@ impl Filter {
         )
     }
 
-    /// Returns a filter that reports the calls which open a network socket or use its addresses.
-    pub(super) fn reporting() -> Self {
+    /// Returns a filter that reports the calls which open a network socket or use its addresses,
+    /// and all `further` ones.
+    pub(super) fn reporting(further: &[c_long]) -> Self {
         let addressed = |call| rule(call, 3, &[UNREPORTED as c_int], ALLOW, REPORT);
         // These options mean nothing to the Unix socket that stands in.
         let levels = [libc::IPPROTO_IP, libc::IPPROTO_IPV6, libc::IPPROTO_TCP];
-        let rules = [
+        let mut rules = vec![
             addressed(libc::SYS_connect),
             addressed(libc::SYS_getsockname),
             addressed(libc::SYS_getpeername),
             rule(libc::SYS_setsockopt, 1, &levels, SUCCEED, ALLOW),
         ];
+        rules.extend(
+            further
+                .iter()
+                .map(|call| rule(*call, 0, &[], REPORT, REPORT)),
+        );
         Self::new(REPORT, &rules)
     }
 

@@ -126,6 +126,8 @@ impl Files {
                 "cannot mount a read-only volume at /tmp without a mount namespace: allow user \
                  namespaces, or mount it elsewhere",
             ));
+        } else {
+            link_mounts_below_tmp(&mounts, &temporary)?;
         }
         create_mount_points(&mounts, lasting)?;
 
@@ -258,6 +260,25 @@ fn check_mount_path(path: &Path) -> io::Result<()> {
     Err(io::Error::other(format!(
         "cannot mount files at {path:?}: expected an absolute path below /, without '..'"
     )))
+}
+
+/// Shows the mounts below /tmp in `temporary` too. A program may build their path from `TMPDIR`,
+/// as controller-runtime does for its certificates.
+fn link_mounts_below_tmp(mounts: &Mounts, temporary: &Path) -> io::Result<()> {
+    for (seen, real) in mounts.iter() {
+        let Ok(link) = seen.strip_prefix(TMP).map(|rest| temporary.join(rest)) else {
+            continue;
+        };
+        // An emptyDir at /tmp still has the links of the previous start.
+        if link.is_symlink() {
+            fs::remove_file(&link)?;
+        }
+        if !link.exists() {
+            fs::create_dir_all(link.parent().unwrap_or(temporary))?;
+            std::os::unix::fs::symlink(real, link)?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates the mount points that lie in directories under `ours`. The namespace would otherwise

@@ -61,10 +61,11 @@ impl PodOptions {
 
     /// Returns `main` as it runs at `pace`.
     pub(crate) fn paced(&self, main: Main, pace: Pace) -> Main {
-        if pace.is_real() && !self.keeps_hooks {
-            return main.with_real_time();
+        match (pace.is_real(), self.keeps_hooks) {
+            (true, true) => main.with_shared_pod(),
+            (true, false) => main.with_real_time(),
+            (false, _) => main,
         }
-        main
     }
 
     /// Adds a file, which has this content again at each start.
