@@ -8,6 +8,7 @@ mod certificates;
 mod chainsaw;
 mod command;
 mod document;
+mod export;
 mod generations;
 mod hints;
 mod hosts;
@@ -20,6 +21,9 @@ mod object;
 mod operator;
 mod player;
 mod program;
+mod project;
+#[cfg(test)]
+mod project_tests;
 mod report;
 mod scenario;
 mod settings;
@@ -89,6 +93,16 @@ struct Command {
 
 impl Command {
     fn run(&self) -> Outcome<Verdict> {
+        if let Some(folder) = &self.flags.write_scenarios {
+            let scenarios = scenario::read_all(&self.flags)?;
+            export::write(&scenarios, folder).context("--write-scenarios")?;
+            outln!(
+                "Wrote {}. Name that folder in place of the project.",
+                folder.display()
+            )?;
+            return Ok(Verdict::Passed);
+        }
+
         // A bad path shows before the search, and no report of an earlier one stays behind.
         self.write_error_report("the search did not end")?;
         let (scenarios, program) = match self.read_input() {
@@ -98,6 +112,11 @@ impl Command {
 
         let started = self.env.now();
         let count = scenarios.len();
+        let is_project = scenarios.iter().any(|it| it.project.is_some());
+        let budget = self
+            .flags
+            .budget
+            .or(is_project.then_some(project::DEFAULT_BUDGET));
         let mut suites = vec![];
         let mut verdicts = vec![];
         for (index, scenario) in scenarios.into_iter().enumerate() {
@@ -107,10 +126,7 @@ impl Command {
                 suites.push(unsearched(&scenario.folder, INTERRUPTED_EARLY));
                 continue;
             }
-            let left = self
-                .flags
-                .budget
-                .map(|it| it.saturating_sub(self.env.now() - started));
+            let left = budget.map(|it| it.saturating_sub(self.env.now() - started));
             let share = left.map(|left| left / u32::try_from(count - index).unwrap_or(u32::MAX));
             let (verdict, suite) = self.search(&Arc::new(scenario), &program, share)?;
             verdicts.push(verdict);
@@ -139,6 +155,11 @@ impl Command {
             return Err("--program-log needs one scenario; choose it with --test".into());
         }
         self.write_log("")?;
+        let path = &self.flags.program[0];
+        let is_unbuilt = path.contains('/') && !Path::new(path).exists();
+        if is_unbuilt && scenarios.iter().any(|it| it.project.is_some()) {
+            return Err(format!("{path} does not exist; `make build` makes bin/manager").into());
+        }
         let program = Program::new(&self.flags)?;
         if let Some(command) = scenarios.iter().flat_map(Scenario::commands).next() {
             program::check_shell().context(format!("{}: a command needs bash", command.place))?;
@@ -163,7 +184,12 @@ impl Command {
         outln!("")?;
 
         let luthier = std::env::args_os().next().unwrap_or_default();
-        let hints = Hints::new(&luthier.to_string_lossy(), &self.flags, &scenario.folder);
+        // `--test` names a derived scenario alone, also where the argument is the file PROJECT.
+        let folder = match &scenario.project {
+            Some(_) => Path::new(scenario.folder.file_name().unwrap_or_default()),
+            None => &scenario.folder,
+        };
+        let hints = Hints::new(&luthier.to_string_lossy(), &self.flags, folder);
         let reporter = Arc::new(Reporter::new(hints));
         let started = self.env.now();
         let mut explorer = reporter.attach(self.explorer(scenario, program, budget));
@@ -292,7 +318,7 @@ impl Command {
                 .with_disturbance_set(DisturbanceSet::V2)
                 .with_disturbances(flags.disturbances.iter().copied());
         }
-        if let Some(set) = flags.disturbance_set {
+        if let Some(set) = flags.disturbance_set.or(scenario.settings.disturbance_set) {
             explorer = explorer.with_disturbance_set(set);
         }
         if let Some(budget) = budget {

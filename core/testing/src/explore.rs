@@ -35,6 +35,7 @@ pub use findings::{Coverage, Exploration, Finding};
 pub(super) use interceptor::{Interceptor, Wait};
 pub use invariants::Snapshot;
 pub use progress::{Hint, Progress};
+pub use schema::smallest_value;
 
 use super::{Builder, Failure, Result, TestCluster, run::or_panic};
 use acceptance::Acceptance;

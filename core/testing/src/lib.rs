@@ -88,6 +88,8 @@ pub use cluster::TestCluster;
 #[cfg(feature = "containers")]
 pub use containers::{ContainerOptions, ProgramImage, run_before_main, run_node_if_asked};
 pub use crash_points::CrashPoint;
+#[doc(hidden)]
+pub use explore::smallest_value;
 pub use explore::{
     Coverage, Disturbance, DisturbanceSet, Exploration, Explorer, Finding, Hint, Progress, Snapshot,
 };

@@ -8,10 +8,15 @@ use std::{fmt, num::NonZero, path::PathBuf, time::Duration};
 
 #[derive(Args, Debug)]
 pub(crate) struct Explore {
-    /// Folder of steps in kuttl's layout, a folder of such folders, or a kuttl-test.yaml
+    /// Folder of steps in kuttl's layout, a folder of such folders, a kuttl-test.yaml, or a
+    /// kubebuilder project
     pub(crate) scenario: PathBuf,
     /// The operator's program, after `--`. Arguments that follow replace those of its Deployment
-    #[arg(last = true, required = true, value_name = "PROGRAM")]
+    #[arg(
+        last = true,
+        required_unless_present = "write_scenarios",
+        value_name = "PROGRAM"
+    )]
     pub(crate) program: Vec<String>,
 
     /// File, folder, kustomization or chart to apply before the first step; repeatable
@@ -20,6 +25,9 @@ pub(crate) struct Explore {
     /// Search only the scenario in the folder of this name; repeatable
     #[arg(long, value_name = "NAME", help_heading = "Scenario")]
     pub(crate) test: Vec<String>,
+    /// Write the scenarios of a kubebuilder project into this new folder, and do not search
+    #[arg(long, value_name = "DIR", help_heading = "Scenario")]
+    pub(crate) write_scenarios: Option<PathBuf>,
     /// Namespace of the objects that name none [default: `default`]
     #[arg(short, long, value_name = "NAME", value_parser = namespace, help_heading = "Scenario")]
     pub(crate) namespace: Option<String>,
@@ -41,7 +49,8 @@ pub(crate) struct Explore {
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable, help_heading = "Scenario")]
     pub(crate) env: Vec<(String, String)>,
 
-    /// Start no more runs after this much real time, which several scenarios share
+    /// Start no more runs after this much real time, which several scenarios share [default: `3m`
+    /// for a project, and otherwise none]
     #[arg(long, value_name = "TIME", value_parser = positive_duration, help_heading = "Search")]
     pub(crate) budget: Option<Duration>,
     /// End a scenario's search after this many disturbed runs; 0 only checks that the scenario
@@ -59,7 +68,7 @@ pub(crate) struct Explore {
         help_heading = "Search"
     )]
     pub(crate) disturbances: Vec<Disturbance>,
-    /// Set of disturbances; v2 has more kinds, and also varies objects without a spec [default: `v1`, and `v2` with --disturbances]
+    /// Set of disturbances; v2 has more kinds, and also varies objects without a spec [default: `v1`, and `v2` for a project or with --disturbances]
     #[arg(long, value_name = "SET", help_heading = "Search")]
     pub(crate) disturbance_set: Option<DisturbanceSet>,
     /// Seed of all random choices

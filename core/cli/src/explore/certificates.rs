@@ -3,24 +3,42 @@
 //!
 //! Source: cert-manager's `pkg/controller/cainjector`.
 
-use super::object::{Object, group_of};
+use super::{object::Object, scenario::Scenario};
 use k8s_openapi::ByteString;
 use luthier_testing::{Result, TestCluster};
 use serde_json::{Value, json};
 
-const GROUP: &str = "cert-manager.io";
+pub(super) const GROUP: &str = "cert-manager.io";
 const INJECTION_ANNOTATIONS: [&str; 2] = [
     "cert-manager.io/inject-ca-from",
     "cert-manager.io/inject-ca-from-secret",
 ];
 
-/// Returns whether only a cluster with cert-manager's definitions accepts `object`.
-pub(super) fn needs_definition(object: &Value) -> bool {
-    group_of(object) == GROUP
-}
+/// Returns a Certificate for the Secret that the operator mounts for its webhooks, if nothing else
+/// provides that. A project that is meant for the Operator Lifecycle Manager leaves it to that.
+pub(super) fn missing_certificate(scenario: &Scenario) -> Option<Object> {
+    let workload = scenario.workload.as_ref()?;
+    let secret = workload.webhook_secret.as_ref()?;
+    let namespace = workload.reference.namespace_or("");
+    let neighbours = Vec::from_iter(scenario.written().filter(|it| it.namespace == namespace));
+    let provides = |it: &Object| match it.kind() {
+        "Secret" => it.name() == secret,
+        "Certificate" => it.text("/spec/secretName") == secret,
+        _ => false,
+    };
+    // A command may create any object.
+    if neighbours.iter().any(|it| provides(it.object)) || scenario.commands().next().is_some() {
+        return None;
+    }
 
-pub(super) fn is_definition(object: &Object) -> bool {
-    object.is_definition() && object.text("/spec/group") == GROUP
+    let services = neighbours.iter().filter(|it| it.object.kind() == "Service");
+    let hosts = services.map(|it| format!("{}.{namespace}.svc", it.object.name()));
+    let place = workload.reference.place.clone();
+    let metadata = json!({ "namespace": namespace, "name": secret });
+    let mut certificate = Object::pattern(place, "cert-manager.io/v1", "Certificate", metadata);
+    certificate.value["spec"] =
+        json!({ "secretName": secret, "dnsNames": Value::from_iter(hosts) });
+    Some(certificate)
 }
 
 /// Returns the Secret that `object` asks for, if it is a Certificate.
@@ -61,17 +79,13 @@ pub(super) fn secret_for(
     Ok(Some(secret))
 }
 
-/// Sets each `caBundle` of `object`, if an annotation asks for that.
-pub(super) fn inject_authority(cluster: &TestCluster, object: &mut Value) {
-    let annotations = object
-        .pointer("/metadata/annotations")
-        .unwrap_or(&Value::Null);
-    if !INJECTION_ANNOTATIONS
+/// Sets each `caBundle` of `object`, if an annotation asks for that. With `fills_gaps`, it also sets
+/// those that are missing.
+pub(super) fn inject_authority(cluster: &TestCluster, object: &mut Value, fills_gaps: bool) {
+    let annotations = &object["metadata"]["annotations"];
+    let is_asked = INJECTION_ANNOTATIONS
         .iter()
-        .any(|key| annotations[key].is_string())
-    {
-        return;
-    }
+        .any(|key| annotations[key].is_string());
     let holders = match object["kind"].as_str().unwrap_or_default() {
         "APIService" => Vec::from_iter(object.get_mut("spec")),
         "CustomResourceDefinition" => {
@@ -87,6 +101,8 @@ pub(super) fn inject_authority(cluster: &TestCluster, object: &mut Value) {
     };
     let bundle = ByteString(cluster.authority_pem().into());
     for holder in holders.into_iter().filter(|it| it.is_object()) {
-        holder["caBundle"] = json!(bundle);
+        if is_asked || fills_gaps && holder["caBundle"].is_null() && holder["service"].is_object() {
+            holder["caBundle"] = json!(bundle);
+        }
     }
 }

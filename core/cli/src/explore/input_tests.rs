@@ -13,7 +13,7 @@ use std::{fs, path::Path, time::Duration};
 
 const STEP: &str = "apiVersion: kuttl.dev/v1beta1\nkind: TestStep\n";
 
-fn flags(scenario: &str, rest: &str) -> Explore {
+pub(super) fn flags(scenario: &str, rest: &str) -> Explore {
     let words = ["luthier", "explore", scenario]
         .into_iter()
         .chain(rest.split(' '));
@@ -23,14 +23,19 @@ fn flags(scenario: &str, rest: &str) -> Explore {
     }
 }
 
-/// Reads a folder with `files`. The error's paths are relative to it.
-fn read(files: &[(&str, &str)], rest: &str) -> Result<Vec<Scenario>, String> {
+pub(super) fn write_files(files: &[(&str, &str)]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     for (name, text) in files {
         let path = folder.path().join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     }
+    folder
+}
+
+/// Reads a folder with `files`. The error's paths are relative to it.
+pub(super) fn read(files: &[(&str, &str)], rest: &str) -> Result<Vec<Scenario>, String> {
+    let folder = write_files(files);
     let root = format!("{}/", folder.path().display());
     read_all(&flags(&root, rest)).map_err(|why| why.to_string().replace(&root, ""))
 }

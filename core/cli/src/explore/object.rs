@@ -87,6 +87,13 @@ impl Object {
         self.kind() == "CustomResourceDefinition"
     }
 
+    /// Returns whether this is the definition of the kind of `object`.
+    pub(super) fn defines(&self, object: &Self) -> bool {
+        self.is_definition()
+            && self.text("/spec/group") == object.group()
+            && self.text("/spec/names/kind") == object.kind()
+    }
+
     pub(super) fn has_only_status(&self) -> bool {
         let mut keys = self.value.as_object().into_iter().flat_map(|it| it.keys());
         let has_status = self.value["status"]

@@ -57,7 +57,11 @@ pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &P
     if !first_objects.any(Object::is_definition) {
         player.reach(Goal::OperatorUpdated).await?;
     }
-    for step in &scenario.steps {
+    for (index, step) in scenario.steps.iter().enumerate() {
+        // The search itself waits after the last step.
+        if settings.settles && index > 0 {
+            cluster.settle().await?;
+        }
         player.run_step(step).await?;
     }
     player.reach(Goal::OperatorStarted).await
@@ -140,15 +144,19 @@ impl Player<'_> {
         let definitions = installed().filter(|it| it.object.is_definition());
         let groups = BTreeSet::from_iter(definitions.map(|it| it.object.text("/spec/group")));
         let is_custom = |object: &Value| groups.contains(group_of(object));
+        let stand_in = certificates::missing_certificate(scenario);
         for source in &scenario.install {
             let mut manifests = source.manifests.clone();
-            manifests.retain(|object| !self.is_left_out(object) && !is_custom(object));
+            manifests.retain(|object| !scenario.leaves_out(object) && !is_custom(object));
             for object in manifests.objects_mut() {
-                certificates::inject_authority(self.cluster, object);
+                certificates::inject_authority(self.cluster, object, stand_in.is_some());
             }
             self.cluster.apply_manifests(&manifests).await?;
         }
 
+        if let Some(certificate) = &stand_in {
+            self.issue_certificate(certificate, "").await?;
+        }
         for written in installed() {
             self.issue_certificate(written.object, written.namespace)
                 .await?;
@@ -176,7 +184,7 @@ impl Player<'_> {
             self.issue_certificate(object, settings.namespace()).await?;
             if !self.is_left_out(&object.value) {
                 let mut object = object.clone();
-                certificates::inject_authority(self.cluster, &mut object.value);
+                certificates::inject_authority(self.cluster, &mut object.value, false);
                 self.reach(Goal::Written(&object)).await?;
             }
         }
@@ -195,8 +203,9 @@ impl Player<'_> {
         self.reach(Goal::Written(&secret)).await
     }
 
+    /// A step's other objects wait for their definition, which the operator may install.
     fn is_left_out(&self, object: &Value) -> bool {
-        certificates::needs_definition(object) && !self.scenario.defines_certificates()
+        group_of(object) == certificates::GROUP && self.scenario.leaves_out(object)
     }
 
     async fn reach(&mut self, goal: Goal<'_>) -> Result {

@@ -95,9 +95,8 @@ impl Program {
                  account and volumes"
             }
             Mode::Real { .. } => {
-                "in real time without the sandbox, the program cannot listen or resolve names, and \
-                 may not find the files of its account and volumes. Its webhooks and the replies \
-                 under `hosts` are not tested"
+                "in real time without the sandbox, the program cannot resolve names, so the \
+                 replies under `hosts` are not tested. It may not find its writable volumes"
             }
         };
         match self.isolation {

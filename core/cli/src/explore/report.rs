@@ -1,6 +1,7 @@
 //! The report of one search: its head, progress, findings and end.
 
 use super::{
+    certificates,
     hints::{Hints, command_line},
     junit::Status,
     program::Program,
@@ -174,6 +175,12 @@ pub(super) fn head(
             "note",
             format!("the pod's container {container} runs no program"),
         ));
+    }
+    lines.extend(scenario.notes.iter().map(|it| ("note", it.clone())));
+    if let Some(certificate) = certificates::missing_certificate(scenario) {
+        let secret = certificate.name();
+        let note = format!("no manifest creates the webhooks' Secret {secret}, so each run does");
+        lines.push(("note", note));
     }
     for file in &scenario.unused_files {
         lines.push((

@@ -6,12 +6,14 @@ use super::{
     document::{self, Problems, entries, file_name},
     hosts::Unanswered,
     object::{Object, group_of},
+    project::{self, Derived, Project},
     settings::{FILE_NAMES, SUITE_FILE_NAME, Settings, Source},
     steps::{self, Step, is_manifest, split_number},
     workload::{self, Workload, Written},
 };
 use crate::{Outcome, args::explore::Explore};
 use luthier_testing::{Manifests, RenderOptions};
+use serde_json::Value;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -19,17 +21,24 @@ use std::{
 };
 
 const EXPECTED: &str = "expected a folder with steps such as 00-create.yaml and 00-assert.yaml, a \
-    folder of such folders, or a TestSuite with testDirs";
+    folder of such folders, a TestSuite with testDirs, or a kubebuilder project with its PROJECT file";
+
+/// The groups of cert-manager and of the Prometheus operator, for which kubebuilder scaffolds objects.
+const ADD_ON_GROUPS: [&str; 2] = [certificates::GROUP, "monitoring.coreos.com"];
 
 /// Everything that a run needs. It is read once for a search.
 pub(super) struct Scenario {
+    /// For a derived scenario, its name in the folder of `project`. No such folder exists.
     pub(super) folder: PathBuf,
+    pub(super) project: Option<PathBuf>,
     pub(super) settings: Settings,
     pub(super) install: Vec<Arc<Installation>>,
     pub(super) steps: Vec<Step>,
     pub(super) workload: Option<Workload>,
     /// The files in the folder that look like steps, and are none.
     pub(super) unused_files: Vec<PathBuf>,
+    /// Remarks on the input, for the head of the report.
+    pub(super) notes: Vec<String>,
     pub(super) unanswered: Unanswered,
 }
 
@@ -45,34 +54,16 @@ type Rendered = BTreeMap<Source, Option<Arc<Installation>>>;
 /// Reads the scenarios. The error has a line for each problem.
 pub(super) fn read_all(flags: &Explore) -> Outcome<Vec<Scenario>> {
     let problems = Problems::default();
-    let mut found = find(flags, &problems);
-    if found.is_empty() && problems.is_empty() {
-        problems.add(flags.scenario.display(), EXPECTED);
-    }
-    select(&mut found, &flags.test, &problems);
-
-    let mut rendered = Rendered::new();
-    let mut scenarios = vec![];
-    for (folder, mut settings) in found {
-        if let Some(place) = chainsaw::find_below(&folder) {
-            problems.add(place, chainsaw::REFUSAL);
-            continue;
-        }
-        settings.add_folder(&folder, &problems);
-        settings.add_flags(flags);
-        scenarios.push(Scenario::read(
-            folder,
-            settings,
-            flags,
-            &mut rendered,
-            &problems,
-        ));
-    }
+    let mut scenarios = match project_folder(&flags.scenario, &problems) {
+        Some(folder) => derive_all(&folder, flags, &problems),
+        None => read_folders(flags, &problems),
+    };
 
     // With a file missing, these would only report consequences.
     if problems.is_empty() {
         for scenario in &mut scenarios {
-            scenario.complete(&flags.program[0], &problems);
+            let program = flags.program.first().map_or("manager", String::as_str);
+            scenario.complete(program, &problems);
         }
         assign_fixed_fields(&mut scenarios, flags, &problems);
     }
@@ -86,6 +77,90 @@ pub(super) fn read_all(flags: &Explore) -> Outcome<Vec<Scenario>> {
         )
         .into()),
     }
+}
+
+/// Returns the folder of the project that `argument` names. Scenarios of its own take precedence,
+/// unless the argument is the file `PROJECT` itself.
+fn project_folder(argument: &Path, problems: &Problems) -> Option<PathBuf> {
+    let path: PathBuf = argument.components().collect();
+    if path.ends_with(project::FILE_NAME) && path.is_file() {
+        let parent = path.parent().filter(|it| *it != Path::new(""));
+        return Some(parent.unwrap_or(Path::new(".")).to_owned());
+    }
+    if !path.join(project::FILE_NAME).is_file() || path.join(SUITE_FILE_NAME).exists() {
+        return None;
+    }
+
+    // Numbered documents, as in `docs`, are no steps.
+    let is_scenario = |folder: &PathBuf| {
+        let is_step = |it: &PathBuf| {
+            let has_objects = is_manifest(it)
+                || it.is_dir() && entries(it, problems).iter().any(|it| is_manifest(it));
+            split_number(&file_name(it)).is_some() && has_objects
+        };
+        folder.is_dir() && entries(folder, problems).iter().any(is_step)
+    };
+    let has_own = is_scenario(&path) || entries(&path, problems).iter().any(is_scenario);
+    (!has_own).then_some(path)
+}
+
+fn derive_all(folder: &Path, flags: &Explore, problems: &Problems) -> Vec<Scenario> {
+    let project = Project::read(folder, problems);
+    let mut settings = project.settings(problems);
+    settings.add_flags(flags);
+    let install = render_all(&settings, &mut Rendered::new(), problems);
+    if !problems.is_empty() {
+        return vec![];
+    }
+
+    let mut found = Vec::from_iter(Derived::ALL.map(|it| (folder.join(it.name()), it)));
+    select(&mut found, &flags.test, problems);
+    let scenarios = found.into_iter().map(|(name, derived)| {
+        let (steps, notes) = project.steps(derived, &install, settings.namespace(), problems);
+        Scenario {
+            folder: name,
+            project: Some(folder.to_owned()),
+            settings: settings.clone(),
+            install: install.clone(),
+            steps,
+            workload: None,
+            unused_files: vec![],
+            notes,
+            unanswered: Unanswered::default(),
+        }
+    });
+    scenarios.collect()
+}
+
+fn read_folders(flags: &Explore, problems: &Problems) -> Vec<Scenario> {
+    let mut found = find(flags, problems);
+    if found.is_empty() && problems.is_empty() {
+        problems.add(flags.scenario.display(), EXPECTED);
+    }
+    select(&mut found, &flags.test, problems);
+
+    let project = flags.scenario.join(project::FILE_NAME);
+    let unread_project = project.is_file().then(|| {
+        let file = project.display();
+        format!("the project has steps of its own; to search its samples instead, name {file}")
+    });
+    let mut rendered = Rendered::new();
+    let mut scenarios = vec![];
+    for (folder, mut settings) in found {
+        if let Some(place) = chainsaw::find_below(&folder) {
+            problems.add(place, chainsaw::REFUSAL);
+            continue;
+        }
+        settings.add_folder(&folder, problems);
+        settings.add_flags(flags);
+        let mut scenario = Scenario::read(folder, settings, flags, &mut rendered, problems);
+        scenario.notes.extend(unread_project.clone());
+        scenarios.push(scenario);
+    }
+    if let Some(note) = unread_project.filter(|_| !problems.is_empty()) {
+        problems.add(flags.scenario.display(), note);
+    }
+    scenarios
 }
 
 /// Returns the folder of each scenario, with the settings that it inherits. A test of Chainsaw
@@ -149,7 +224,7 @@ fn has_steps(folder: &Path, problems: &Problems) -> bool {
 }
 
 /// Keeps the scenarios that `--test` names.
-fn select(found: &mut Vec<(PathBuf, Settings)>, names: &[String], problems: &Problems) {
+fn select<T>(found: &mut Vec<(PathBuf, T)>, names: &[String], problems: &Problems) {
     for name in names {
         if !found.is_empty() && !found.iter().any(|(folder, _)| folder.ends_with(name)) {
             let known = Vec::from_iter(found.iter().map(|(folder, _)| file_name(folder)));
@@ -197,9 +272,11 @@ impl Scenario {
         }))
     }
 
-    pub(super) fn defines_certificates(&self) -> bool {
-        self.written()
-            .any(|it| certificates::is_definition(it.object))
+    /// Returns whether `object` is for an add-on whose definitions the scenario lacks.
+    pub(super) fn leaves_out(&self, object: &Value) -> bool {
+        let group = group_of(object);
+        let is_definition = |it: &Object| it.is_definition() && it.text("/spec/group") == group;
+        ADD_ON_GROUPS.contains(&group) && !self.written().any(|it| is_definition(it.object))
     }
 
     pub(super) fn commands(&self) -> impl Iterator<Item = &Command> {
@@ -220,15 +297,7 @@ impl Scenario {
         rendered: &mut Rendered,
         problems: &Problems,
     ) -> Self {
-        let mut install = vec![];
-        for mut source in settings.install.iter().cloned() {
-            source
-                .namespace
-                .get_or_insert_with(|| settings.namespace().to_owned());
-            let entry = rendered.entry(source);
-            install.extend(entry.or_insert_with_key(|it| render(it, problems)).clone());
-        }
-
+        let install = render_all(&settings, rendered, problems);
         let context = Context::new(&folder, settings.namespace(), &flags.env);
         let (steps, mut unused_files) =
             steps::read(&folder, &settings.ignored_files, &context, problems);
@@ -250,11 +319,13 @@ impl Scenario {
         unused_files.retain(|file| !is_manifest(file) || file.extension() != Some("json".as_ref()));
         Self {
             folder,
+            project: None,
             settings,
             install,
             steps,
             workload: None,
             unused_files,
+            notes: vec![],
             unanswered: Unanswered::default(),
         }
     }
@@ -274,6 +345,22 @@ impl Scenario {
     }
 }
 
+fn render_all(
+    settings: &Settings,
+    rendered: &mut Rendered,
+    problems: &Problems,
+) -> Vec<Arc<Installation>> {
+    let mut install = vec![];
+    for mut source in settings.install.iter().cloned() {
+        source
+            .namespace
+            .get_or_insert_with(|| settings.namespace().to_owned());
+        let entry = rendered.entry(source);
+        install.extend(entry.or_insert_with_key(|it| render(it, problems)).clone());
+    }
+    install
+}
+
 fn render(source: &Source, problems: &Problems) -> Option<Arc<Installation>> {
     let mut options = RenderOptions::new();
     if let Some(namespace) = &source.namespace {
@@ -285,7 +372,11 @@ fn render(source: &Source, problems: &Problems) -> Option<Arc<Installation>> {
     for file in &source.values {
         options = options.with_values_file(file);
     }
-    let manifests = problems.check(&source.place, Manifests::render(&source.path, &options))?;
+    let manifests = Manifests::render(&source.path, &options).map_err(|why| match &source.advice {
+        Some(advice) => format!("{why}\n{advice}"),
+        None => why.to_string(),
+    });
+    let manifests = problems.check(&source.place, manifests)?;
 
     let place = source.path.display().to_string();
     if manifests.is_empty() {

@@ -11,6 +11,7 @@ use crate::args::{
     explore::{self as args, Account, Explore, KindField},
     test_server::{ImageScript, image_script},
 };
+use luthier_testing::DisturbanceSet;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -20,10 +21,11 @@ use std::{
 pub(super) const FILE_NAMES: [&str; 2] = ["luthier.yaml", "luthier.yml"];
 pub(super) const SUITE_FILE_NAME: &str = "kuttl-test.yaml";
 
-const FIELDS: [&str; 10] = [
+const FIELDS: [&str; 12] = [
     "install",
     "namespace",
     "timeout",
+    "settle",
     "nodes",
     "images",
     "operator",
@@ -31,6 +33,7 @@ const FIELDS: [&str; 10] = [
     "ignore",
     "fixed",
     "accept",
+    "disturbanceSet",
 ];
 const SUITE_FIELDS: [&str; 8] = [
     "commands",
@@ -67,6 +70,8 @@ pub(super) struct Settings {
     pub(super) install: Vec<Source>,
     namespace: Option<String>,
     pub(super) timeout: Option<Duration>,
+    /// Whether a run waits for the cluster to come to rest between two steps.
+    pub(super) settles: bool,
     pub(super) nodes: Option<u16>,
     pub(super) images: Vec<ImageScript>,
     pub(super) operator: Overrides,
@@ -74,6 +79,7 @@ pub(super) struct Settings {
     pub(super) ignored_fields: Vec<KindField>,
     pub(super) fixed_fields: Vec<KindField>,
     pub(super) accepted: Vec<String>,
+    pub(super) disturbance_set: Option<DisturbanceSet>,
     pub(super) ignored_files: Vec<String>,
     /// The commands of the TestSuite, which follow the installation in each run.
     pub(super) commands: Vec<Command>,
@@ -88,6 +94,8 @@ pub(super) struct Source {
     pub(super) namespace: Option<String>,
     pub(super) release: Option<String>,
     pub(super) values: Vec<PathBuf>,
+    /// What may help if it cannot be rendered.
+    pub(super) advice: Option<String>,
 }
 
 /// The user's choices about the program, which take precedence over the manifests.
@@ -203,11 +211,16 @@ impl Settings {
         self.fixed_fields
             .extend(root.get("fixed").parse_each(args::fixed_field));
         self.accepted.extend(root.get("accept").texts());
+        if !root.get("settle").value.is_null() {
+            self.settles = root.get("settle").flag();
+        }
+        let set = root.get("disturbanceSet").parse(str::parse);
+        replace(&mut self.disturbance_set, set);
     }
 }
 
 impl Source {
-    fn new(place: String, path: PathBuf) -> Self {
+    pub(super) fn new(place: String, path: PathBuf) -> Self {
         Self {
             place,
             path,
@@ -226,6 +239,7 @@ impl Source {
             release: item.get("release").text(),
             values: item.get("values").paths(folder),
             path: item.get("path").required().path(folder)?,
+            advice: None,
         })
     }
 }

@@ -21,6 +21,7 @@ const WRAPPERS: [&str; 8] = [
 ];
 const DEFAULT_CONTAINER: &str =
     "/spec/template/metadata/annotations/kubectl.kubernetes.io~1default-container";
+const WEBHOOK_CERTIFICATES: &str = "/tmp/k8s-webhook-server/serving-certs";
 const CONTAINERS: &str = "/spec/template/spec/containers";
 
 /// The container that the program stands for.
@@ -34,6 +35,8 @@ pub(super) struct Workload {
     pub(super) args: Vec<String>,
     /// The pod's other containers, which are only simulated.
     pub(super) others: Vec<String>,
+    /// The Secret that it needs in the folder of controller-runtime's webhook certificates.
+    pub(super) webhook_secret: Option<String>,
 }
 
 /// An object that a scenario installs or applies.
@@ -89,7 +92,17 @@ pub(super) fn choose(
         account: account_of(object).to_owned(),
         args: args.map(str::to_owned).collect(),
         others: others.map(|it| name_of(it).to_owned()).collect(),
+        webhook_secret: webhook_secret(object, container),
     }))
+}
+
+fn webhook_secret(workload: &Object, container: &Value) -> Option<String> {
+    let mut mounts = container["volumeMounts"].as_array()?.iter();
+    let mount = mounts.find(|it| it["mountPath"] == WEBHOOK_CERTIFICATES)?;
+    let mut volumes = workload.list("/spec/template/spec/volumes").iter();
+    let secret = &volumes.find(|it| it["name"] == mount["name"])?["secret"];
+    let name = secret["secretName"].as_str()?;
+    (secret["optional"] != true).then(|| name.to_owned())
 }
 
 /// Returns the name of the ServiceAccount of a workload's pods.

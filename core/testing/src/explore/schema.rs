@@ -204,7 +204,12 @@ fn additions(schema: &Value) -> Vec<Value> {
     values
 }
 
-/// Returns one small value of a schema.
+/// Returns a small value that is likely to pass an OpenAPI schema, with only the required fields.
+#[doc(hidden)]
+pub fn smallest_value(schema: &Value) -> Value {
+    sample(schema)
+}
+
 fn sample(schema: &Value) -> Value {
     let given = [&schema["example"], &schema["enum"][0]];
     if let Some(value) = given.into_iter().find(|value| !value.is_null()) {

@@ -26,15 +26,29 @@ enum Phase {
     PostInstall,
 }
 
-/// Returns the output of `kubectl kustomize`. `reason` names what cannot be read without it.
+/// Returns the output of `kubectl kustomize`, or without kubectl that of a kubebuilder project's own
+/// kustomize. `reason` names what cannot be read without them.
 pub(super) fn kustomization(file: &Path, reason: &str) -> Result<Vec<Manifest>, ReadError> {
     let mut folder = absolute(file)?;
     folder.pop();
     let mut kubectl = Command::new("kubectl");
-    kubectl.args(["kustomize", "--enable-helm"]).arg(folder);
+    kubectl.args(["kustomize", "--enable-helm"]).arg(&folder);
 
-    let origin = format!("`kubectl kustomize` of {}", file.display());
-    parse(&origin, &output(&mut kubectl, &origin, reason)?).map_err(ReadError::InvalidObject)
+    let mut origin = format!("`kubectl kustomize` of {}", file.display());
+    let mut text = output(&mut kubectl, &origin, reason);
+    let project = folder.ancestors().find(|it| it.join("PROJECT").is_file());
+    if let (Err(ReadError::MissingProgram { .. }), Some(project)) = (&text, project) {
+        let program = project.join("bin/kustomize");
+        if !program.exists() {
+            let fault = "kubectl is not on PATH; install it, or run `make kustomize`";
+            return Err(ReadError::malformed(file.display(), fault));
+        }
+        let mut kustomize = Command::new(program);
+        kustomize.args(["build", "--enable-helm"]).arg(&folder);
+        origin = format!("`bin/kustomize build` of {}", file.display());
+        text = output(&mut kustomize, &origin, reason);
+    }
+    parse(&origin, &text?).map_err(ReadError::InvalidObject)
 }
 
 /// Returns the objects that `helm install` would create, in its order.

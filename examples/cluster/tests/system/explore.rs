@@ -1,5 +1,7 @@
 //! `luthier explore` on built programs. Its sandbox needs namespaces.
 
+mod project;
+
 use crate::sandbox::built_program;
 use luthier_lab::{Daemon, few_or_all, manual::block, require};
 use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
@@ -252,7 +254,7 @@ fn program_in_real_time_without_the_sandbox_reaches_the_run_and_gets_no_variable
     let line =
         format!("{UNPRIVILEGED} env TOKEN=secret luthier explore steps {flags} -- {program}");
 
-    assert_has(&checkout.run(0, &line), "cannot listen");
+    assert_has(&checkout.run(0, &line), "cannot resolve names");
 }
 
 #[test]
