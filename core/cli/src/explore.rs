@@ -48,7 +48,6 @@ use std::{
     time::Duration,
 };
 
-const DEFAULT_PATIENCE: Duration = Duration::from_secs(20);
 /// The virtual time that a run may take for each step, besides that step's own timeout.
 const TIME_LIMIT_PER_STEP: Duration = Duration::from_secs(3600);
 const INTERRUPTED_EARLY: &str = "Interrupted before the search began.";
@@ -206,6 +205,10 @@ impl Command {
             Err(_) if self.stop.is_cancelled() => {
                 (Verdict::Interrupted, INTERRUPTED_EARLY.to_owned())
             }
+            Err(failure) if scenario.project.is_some() => (
+                Verdict::NotSearched,
+                format!("Nothing was searched: {failure:#}\n\n{}", project::ADVICE),
+            ),
             Err(failure) => (
                 Verdict::NotSearched,
                 format!("Nothing was searched: {failure:#}"),
@@ -260,7 +263,7 @@ impl Command {
         self.flags.max_runs == Some(0) && self.flags.replay.is_empty()
     }
 
-    fn cluster(&self, scenario: &Scenario, mode: &Mode) -> Builder {
+    fn cluster(&self, scenario: &Scenario, program: &Program) -> Builder {
         let settings = &scenario.settings;
         let timeouts = scenario
             .steps
@@ -278,11 +281,9 @@ impl Command {
         for field in &settings.ignored_fields {
             builder = builder.with_ignored_field(&field.kind, &field.pointer);
         }
-        match mode {
+        match program.mode {
             Mode::Virtual => builder,
-            Mode::Real { .. } => {
-                builder.with_real_time(self.flags.patience.unwrap_or(DEFAULT_PATIENCE))
-            }
+            Mode::Real { .. } => builder.with_real_time(program.patience),
         }
     }
 
@@ -295,12 +296,16 @@ impl Command {
         let played = scenario.clone();
         let operator = program.clone();
         let mut explorer = self
-            .cluster(scenario, &program.mode)
+            .cluster(scenario, program)
             .explore(async move |cluster| player::play(&cluster, &played, &operator).await)
             .with_tolerated_refusals()
             .with_stop(self.stop.clone());
         for field in &scenario.settings.fixed_fields {
             explorer = explorer.with_fixed_field(&field.kind, &field.pointer);
+        }
+
+        for (kind, name) in scenario.installed_names() {
+            explorer = explorer.with_installed_object(kind, name);
         }
 
         let flags = &self.flags;

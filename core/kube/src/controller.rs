@@ -76,12 +76,12 @@ type AddSource = Box<dyn Fn(&mut Sources<ObjectKey>) + Send + Sync>;
 /// the function is called again with the new state, even if it ignores the error.
 ///
 /// The function is first called once the caches given to [`new`](Self::new), [`owns`](Self::owns)
-/// and [`watches`](Self::watches) have synced. If a cache of several
-/// [namespaces](crate::InformerBuilder::namespaces) is forbidden to read some, the objects in its
+/// and [`watches`](Self::watches) have synced. If one given to `new` or `owns` has several
+/// [namespaces](crate::InformerBuilder::namespaces) and is forbidden to read some, the objects in its
 /// other namespaces do not wait for those.
 ///
 /// # Caveats
-/// A function that reads such a cache across namespaces must await its `ready()` itself.
+/// If the function reads such a cache across namespaces, give it to `watches` too.
 ///
 /// A cache need not show a write during the call that makes it, nor during a call for another
 /// object. A task that the function spawns must write through the [`Writer`] or its client.
@@ -149,12 +149,15 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
 
     /// Reconciles an object also when one of the `children` that it controls changes.
     pub fn owns<C: Resource + Send + Sync + 'static>(self, children: &Objects<C>) -> Self {
+        // A child is in its owner's namespace, so the owner need not wait for the others.
+        let (children, partial_caches) = (children.clone(), self.partial_caches.clone());
+        let subscribe = move || partial_caches.subscribe(&children);
         let Some(resource) = K::fixed() else {
             let parents = self.objects.clone();
-            return self.watches(children, move |child| cached_owner(&parents, child));
+            return self.with_deltas(subscribe, move |child| cached_owner(&parents, child));
         };
         let parent = types_of(&resource);
-        self.watches(children, move |child| {
+        self.with_deltas(subscribe, move |child| {
             owner_key(child, &parent, has_cluster_scope::<K>())
         })
     }
@@ -188,8 +191,8 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
         related: &Objects<R>,
         map: impl Fn(&R) -> I + Send + Sync + 'static,
     ) -> Self {
-        let (related, partial_caches) = (related.clone(), self.partial_caches.clone());
-        self.with_deltas(move || partial_caches.subscribe(&related), map)
+        let related = related.clone();
+        self.with_deltas(move || related.subscribe(), map)
     }
 
     /// Acts like [`watches`](Self::watches), but the controller does not wait until `related` has

@@ -62,6 +62,8 @@ pub struct Explorer {
     disturbances: Option<Vec<Disturbance>>,
     /// Kinds and JSON pointers that no change of a spec touches.
     fixed_fields: Vec<(String, String)>,
+    /// The kinds and names of the built-in objects that set up the operator.
+    installation: Vec<(String, String)>,
     threads: usize,
     max_runs: usize,
     max_findings: usize,
@@ -112,6 +114,7 @@ impl Builder {
             set: DisturbanceSet::V1,
             disturbances: None,
             fixed_fields: vec![],
+            installation: vec![],
             threads: self.run.pace.default_threads(),
             max_runs: DEFAULT_MAX_RUNS,
             max_findings: usize::MAX,
@@ -150,6 +153,13 @@ impl Explorer {
     /// scenario creates no object, or a pointer into `/metadata` or `/status`, fails the first run.
     pub fn with_fixed_field(mut self, kind: impl Into<String>, pointer: impl Into<String>) -> Self {
         self.fixed_fields.push((kind.into(), pointer.into()));
+        self
+    }
+
+    /// Keeps a built-in object out of the changes of specs, because it sets up the operator.
+    #[doc(hidden)]
+    pub fn with_installed_object(mut self, kind: &str, name: &str) -> Self {
+        self.installation.push((kind.to_owned(), name.to_owned()));
         self
     }
 

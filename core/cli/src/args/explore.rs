@@ -6,6 +6,21 @@ use luthier_apimachinery::name::is_label;
 use luthier_testing::{Disturbance, DisturbanceSet};
 use std::{fmt, num::NonZero, path::PathBuf, time::Duration};
 
+/// The flags for settings that `--write-scenarios` would lose.
+const UNWRITTEN_FLAGS: [&str; 11] = [
+    "install",
+    "namespace",
+    "nodes",
+    "deployment",
+    "container",
+    "service_account",
+    "env",
+    "disturbance_set",
+    "ignore",
+    "fixed",
+    "accept",
+];
+
 #[derive(Args, Debug)]
 pub(crate) struct Explore {
     /// Folder of steps in kuttl's layout, a folder of such folders, a kuttl-test.yaml, or a
@@ -26,7 +41,7 @@ pub(crate) struct Explore {
     #[arg(long, value_name = "NAME", help_heading = "Scenario")]
     pub(crate) test: Vec<String>,
     /// Write the scenarios of a kubebuilder project into this new folder, and do not search
-    #[arg(long, value_name = "DIR", help_heading = "Scenario")]
+    #[arg(long, value_name = "DIR", help_heading = "Scenario", conflicts_with_all = UNWRITTEN_FLAGS)]
     pub(crate) write_scenarios: Option<PathBuf>,
     /// Namespace of the objects that name none [default: `default`]
     #[arg(short, long, value_name = "NAME", value_parser = namespace, help_heading = "Scenario")]

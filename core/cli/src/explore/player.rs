@@ -10,10 +10,11 @@ use super::{
     matching::mismatch,
     object::{Object, group_of},
     operator::Operator,
-    program::Program,
+    program::{Mode, Program},
     scenario::Scenario,
     shell::Shell,
     steps::Step,
+    workload::Written,
 };
 use luthier_testing::{Result, TestCluster};
 use serde_json::{Value, json};
@@ -60,7 +61,10 @@ pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &P
     for (index, step) in scenario.steps.iter().enumerate() {
         // The search itself waits after the last step.
         if settings.settles && index > 0 {
-            cluster.settle().await?;
+            match program.mode {
+                Mode::Virtual => cluster.settle().await?,
+                Mode::Real { .. } => cluster.settle_for(program.patience / 4).await?,
+            }
         }
         player.run_step(step).await?;
     }
@@ -145,6 +149,19 @@ impl Player<'_> {
         let groups = BTreeSet::from_iter(definitions.map(|it| it.object.text("/spec/group")));
         let is_custom = |object: &Value| groups.contains(group_of(object));
         let stand_in = certificates::missing_certificate(scenario);
+        if let Some(certificate) = &stand_in {
+            self.issue_certificate(certificate, "").await?;
+        }
+        // A pod that misses its Secret waits long, but a placeholder would replace an early one.
+        let has_placeholder = |certificate: &Written<'_>| {
+            let name = certificate.object.text("/spec/secretName");
+            installed().any(|it| it.object.kind() == "Secret" && it.object.name() == name)
+        };
+        for written in installed().filter(|it| !has_placeholder(it)) {
+            self.issue_certificate(written.object, written.namespace)
+                .await?;
+        }
+
         for source in &scenario.install {
             let mut manifests = source.manifests.clone();
             manifests.retain(|object| !scenario.leaves_out(object) && !is_custom(object));
@@ -154,10 +171,7 @@ impl Player<'_> {
             self.cluster.apply_manifests(&manifests).await?;
         }
 
-        if let Some(certificate) = &stand_in {
-            self.issue_certificate(certificate, "").await?;
-        }
-        for written in installed() {
+        for written in installed().filter(has_placeholder) {
             self.issue_certificate(written.object, written.namespace)
                 .await?;
         }

@@ -10,8 +10,10 @@ use std::{
     error::Error,
     fmt, io,
     path::{self, Path},
+    time::Duration,
 };
 
+const DEFAULT_PATIENCE: Duration = Duration::from_secs(20);
 const SHELL: &str = "bash";
 /// The script of the shell that has the hooks. A second command keeps it from using `exec`.
 const OUTER_SCRIPT: &str = r#""$BASH" "$@"; exit"#;
@@ -25,6 +27,8 @@ pub(super) struct Program {
     pub(super) main: Main,
     pub(super) mode: Mode,
     pub(super) isolation: Isolation,
+    /// The time that it may take to recover, if it runs in real time.
+    pub(super) patience: Duration,
 }
 
 /// The means that keep the program and the steps' commands from the machine.
@@ -81,6 +85,7 @@ impl Program {
             main: isolation.confine(main),
             mode,
             isolation,
+            patience: flags.patience.unwrap_or(DEFAULT_PATIENCE),
         })
     }
 

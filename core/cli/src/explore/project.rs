@@ -23,8 +23,12 @@ pub(super) const FILE_NAME: &str = "PROJECT";
 /// A manager in Go runs in real time, where a whole search could take hours.
 pub(super) const DEFAULT_BUDGET: Duration = Duration::from_secs(3 * 60);
 
+pub(super) const ADVICE: &str = "If a sample is at fault, write the scenarios out with --write-scenarios, \
+    and edit them. If the manager needs other definitions or objects, add them with --install.";
+
 const INSTALLATION: &str = "config/default";
 const SAMPLES: &str = "config/samples";
+const UNDEFINED: &str = "`make manifests` generates the definitions";
 const GENERATED: [&str; 3] = [
     "config/crd/bases",
     "config/rbac/role.yaml",
@@ -107,11 +111,9 @@ impl Project {
                 .iter()
                 .any(|it| it.text("/spec/names/kind") == kind)
             {
-                let remedy = "run `make manifests`, and list it in config/crd/kustomization.yaml";
-                problems.add(
-                    place,
-                    format!("{INSTALLATION} does not define {kind}; {remedy}"),
-                );
+                notes.push(format!(
+                    "{place}: {INSTALLATION} does not define {kind}; {UNDEFINED}"
+                ));
             } else if !self.samples.iter().any(|it| it.kind() == kind) {
                 notes.push(format!(
                     "{SAMPLES} has no {kind}, so that kind is not tested"
@@ -145,7 +147,7 @@ impl Project {
             let place = self.folder.join(SAMPLES);
             problems.add(
                 place.display(),
-                format!("no sample has a kind that {INSTALLATION} defines"),
+                format!("no sample has a kind that {INSTALLATION} defines; {UNDEFINED}"),
             );
         }
 

@@ -118,10 +118,20 @@ fn written_scenarios_read_as_the_derived_ones_and_overwrite_nothing() {
 }
 
 #[test]
+fn kind_that_is_installed_elsewhere_is_only_a_note() {
+    let project = format!("{PROJECT}\n- {{ api: {{ crdVersion: v1 }}, kind: Hub }}");
+    let notes = &with(&[("PROJECT", &project)]).unwrap()[0].notes;
+    assert!(
+        notes[0].contains("PROJECT:4: config/default does not define Hub"),
+        "{notes:?}"
+    );
+}
+
+#[test]
 fn missing_parts_are_named_with_their_make_target() {
     let undefined = with(&[("config/default/crd.yaml", "")]).err().unwrap();
     assert!(
-        undefined.contains("PROJECT:2: config/default does not define Site; run `make manifests`"),
+        undefined.contains("no sample has a kind that config/default defines; `make manifests`"),
         "{undefined}"
     );
 

@@ -279,6 +279,29 @@ impl Scenario {
         ADD_ON_GROUPS.contains(&group) && !self.written().any(|it| is_definition(it.object))
     }
 
+    /// Returns the kind and name of each object that sets up the operator, and is no input of it.
+    pub(super) fn installed_names(&self) -> Vec<(&str, &str)> {
+        let mut names = vec![];
+        for written in self.written() {
+            let object = written.object;
+            if object.group() == certificates::GROUP {
+                names.push(("Secret", object.text("/spec/secretName")));
+            } else if written.is_installed {
+                names.push((object.kind(), object.name()));
+            }
+        }
+        if let Some(workload) = &self.workload {
+            names.push((workload.reference.kind(), workload.reference.name()));
+            names.extend(
+                workload
+                    .webhook_secret
+                    .as_deref()
+                    .map(|name| ("Secret", name)),
+            );
+        }
+        names
+    }
+
     pub(super) fn commands(&self) -> impl Iterator<Item = &Command> {
         let of_steps = self.steps.iter().flat_map(Step::all_commands);
         self.settings.commands.iter().chain(of_steps)

@@ -15,7 +15,7 @@ use serde_json::Value;
 use std::{
     collections::BTreeSet,
     hash::{DefaultHasher, Hash, Hasher},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
 };
 
 /// For each apply of one reconcile, the hash of its body and of the object's state after it.
@@ -93,7 +93,9 @@ impl Apply<'_> {
     pub(super) fn skip_status<K: DeserializeOwned>(&self, seen: &ObjectMeta) -> Option<K> {
         let version = seen.resource_version.as_ref()?.parse();
         let is_reconciled = seen.uid == self.reconcile.uid && version == Ok(self.repeats.version);
-        if !is_reconciled || !self.try_skip(seen) {
+        // No write is recorded for an object that is in no cache of the controller's parts.
+        let is_written = self.reconcile.status_version.load(Relaxed) != 0;
+        if !is_reconciled || is_written || !self.try_skip(seen) {
             return None;
         }
         // If `K` does not fit the cached type, the request is sent after all.

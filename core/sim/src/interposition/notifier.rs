@@ -114,7 +114,7 @@ impl Notifier {
         if let Some(mounts) = &pod {
             further_calls.extend(inbound::CALLS);
             if mounts.iter().next().is_some() {
-                further_calls.extend(files::CALLS);
+                further_calls.extend(files::calls());
             }
         }
         let filter = IS_KERNEL_RECENT.then(|| Filter::reporting(&further_calls));
@@ -224,7 +224,7 @@ impl Notifier {
         if number == libc::SYS_socket {
             return self.open(call);
         }
-        if files::CALLS.contains(&number) {
+        if files::calls().any(|it| it == number) {
             return self.answer_for_path(call);
         }
 

@@ -102,7 +102,7 @@ impl Gaps {
         let mut sorts = vec![hosts.collect(), undisturbed.unready.clone(), retries];
         if explorer.replayed.is_none() {
             if explorer.uses(Disturbance::SpecChange) {
-                sorts.push(self.unvaried_specs(undisturbed, explorer.set));
+                sorts.push(self.unvaried_specs(undisturbed, explorer));
             }
             if explorer.uses(Disturbance::DeletedChild) {
                 sorts.push(Vec::from_iter(unowned_objects(undisturbed)));
@@ -123,7 +123,8 @@ impl Gaps {
             .collect()
     }
 
-    fn unvaried_specs(&self, undisturbed: &Record, set: DisturbanceSet) -> Vec<String> {
+    fn unvaried_specs(&self, undisturbed: &Record, explorer: &Explorer) -> Vec<String> {
+        let set = explorer.set;
         let observed = &undisturbed.observed;
         let written = &observed.written;
         let planned = BTreeSet::from_iter(observed.spec_changes.iter().map(|it| &it.subject));
@@ -150,8 +151,8 @@ impl Gaps {
                 format!(" at {}: {reason}", unvaried.join(", "))
             } else if !written.is_custom(object) && set == DisturbanceSet::V1 {
                 ": it is not a custom object, so it needs the disturbance set v2".to_owned()
-            } else if !written.is_custom(object) && !specs::is_built_in_input(object, set) {
-                ": it configures the API".to_owned()
+            } else if !written.is_custom(object) && !specs::is_built_in_input(object, explorer) {
+                ": it sets up the API or the operator".to_owned()
             } else if !object.has_fixed_manifest() {
                 ": its name is generated".to_owned()
             } else if !object.is_read {

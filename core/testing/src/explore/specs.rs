@@ -45,7 +45,7 @@ pub(super) async fn steps(
         let mut edits = if written.is_custom(object) {
             let schema = schema_of(client, object).await?;
             custom_edits(schema, object, explorer.set, &mut order)
-        } else if is_built_in_input(object, explorer.set) {
+        } else if is_built_in_input(object, explorer) {
             schema::built_in_edits(object.kind(), &content(object), &mut order)
         } else {
             continue;
@@ -64,9 +64,13 @@ pub(super) async fn steps(
     Ok(order.by_rank(steps))
 }
 
-/// Returns whether `set` varies this object of a built-in kind, provided that a process reads it.
-pub(super) fn is_built_in_input(object: &Object, set: DisturbanceSet) -> bool {
-    set >= DisturbanceSet::V2 && !API_GROUPS.contains(&&*object.target.0.group)
+/// Returns whether the search varies this object of a built-in kind, provided that a process reads it.
+pub(super) fn is_built_in_input(object: &Object, explorer: &Explorer) -> bool {
+    let name = &object.latest["metadata"]["name"];
+    let mut installation = explorer.installation.iter();
+    explorer.set >= DisturbanceSet::V2
+        && !API_GROUPS.contains(&&*object.target.0.group)
+        && !installation.any(|(kind, own_name)| kind == object.kind() && name == own_name)
 }
 
 fn check_fixed_fields(fixed: &[(String, String)], created: &[&Object]) -> Result {

@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The calls whose second argument is a path.
-pub(super) const CALLS: [c_long; 7] = [
+const CALLS: [c_long; 7] = [
     libc::SYS_openat,
     libc::SYS_newfstatat,
     libc::SYS_statx,
@@ -27,12 +27,43 @@ pub(super) const CALLS: [c_long; 7] = [
     libc::SYS_readlinkat,
     libc::SYS_inotify_add_watch,
 ];
+/// The older calls, which lack the first argument, each with its successor. musl uses them.
+#[cfg(target_arch = "x86_64")]
+const OLD_CALLS: [(c_long, c_long); 5] = [
+    (libc::SYS_open, libc::SYS_openat),
+    (libc::SYS_stat, libc::SYS_newfstatat),
+    (libc::SYS_lstat, libc::SYS_newfstatat),
+    (libc::SYS_access, libc::SYS_faccessat),
+    (libc::SYS_readlink, libc::SYS_readlinkat),
+];
+#[cfg(not(target_arch = "x86_64"))]
+const OLD_CALLS: [(c_long, c_long); 0] = [];
 /// Above any descriptor of a watch that the kernel will hand out in a run.
 const FIRST_WATCH: c_int = 1 << 30;
 
+pub(super) fn calls() -> impl Iterator<Item = c_long> {
+    CALLS.into_iter().chain(OLD_CALLS.map(|(old, _)| old))
+}
+
+/// Returns the number of a call, and its arguments from the path on, as for one of [`CALLS`].
+fn modernized(call: &seccomp_notif) -> (c_long, [u64; 4]) {
+    let [first, second, third, fourth, fifth, _] = call.data.args;
+    let number = c_long::from(call.data.nr);
+    let Some((_, successor)) = OLD_CALLS.iter().find(|(old, _)| *old == number) else {
+        return (number, [second, third, fourth, fifth]);
+    };
+    let third = match number {
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_lstat => libc::AT_SYMLINK_NOFOLLOW as u64,
+        _ if *successor == libc::SYS_newfstatat => 0,
+        _ => third,
+    };
+    (*successor, [first, second, third, 0])
+}
+
 impl Notifier {
     pub(super) fn answer_for_path(&mut self, call: &seccomp_notif) -> io::Result<Answer> {
-        let [_, path, third, fourth, fifth, _] = call.data.args;
+        let (number, [path, third, fourth, fifth]) = modernized(call);
         // The kernel reports a bad address itself. It also serves a process that hides its memory.
         let Ok(memory) = self.memory(call) else {
             return Ok(Answer::Continue);
@@ -46,7 +77,7 @@ impl Notifier {
         let here = libc::AT_FDCWD;
         // It is aligned for, and as large as, the results of both calls below.
         let mut status = [0_u64; size_of::<libc::statx>() / size_of::<u64>()];
-        let (at, length) = match c_long::from(call.data.nr) {
+        let (at, length) = match number {
             libc::SYS_openat => return self.open_file(call, &real, third as c_int),
             libc::SYS_readlinkat => {
                 let target = fs::read_link(&real)?;

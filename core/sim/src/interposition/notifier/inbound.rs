@@ -29,6 +29,8 @@ pub(super) const CALLS: [c_long; 4] = [
 pub(super) struct Inbound {
     /// By their inode.
     sockets: BTreeMap<u64, Endpoint>,
+    /// Whether a thread has been left to wait for a connection in the kernel.
+    has_waiter: bool,
     /// The port and the name of each listener that the simulation does not know yet.
     pub(super) announced: Vec<(u16, String)>,
 }
@@ -70,6 +72,9 @@ impl Notifier {
 
         let copy = File::from(OwnedFd::from(listener.try_clone()?));
         self.add_descriptor(call, &copy, Some(fd), flags)?;
+        // A close is not reported, so the copy of an earlier listener would still take connections.
+        let is_replaced = |it: &Endpoint| it.listener.is_some() && it.address == address;
+        self.inbound.sockets.retain(|_, it| !is_replaced(it));
         // As in a pod, no connection from outside reaches the loopback interface.
         if !address.ip().is_loopback() {
             self.inbound.announced.push((address.port(), name));
@@ -108,14 +113,16 @@ impl Notifier {
         };
 
         let listener = endpoint.listener.as_ref().ok_or(ErrorKind::InvalidInput)?;
-        if !real::is_any_ready(&mut [real::file(listener.as_raw_fd(), libc::POLLIN)]) {
-            // Only the kernel can make a call wait. Its connection then has no IP address.
-            let may_wait = flags_of(call.pid, call.data.args[0] as c_int)? & libc::O_NONBLOCK == 0;
-            return Ok(if may_wait {
-                Answer::Continue
-            } else {
-                Answer::Fail(libc::EAGAIN)
-            });
+        let is_ready = real::is_any_ready(&mut [real::file(listener.as_raw_fd(), libc::POLLIN)]);
+        let may_wait = flags_of(call.pid, call.data.args[0] as c_int)? & libc::O_NONBLOCK == 0;
+        // Only the kernel can make a call wait, and its connection then has no IP address. Such a
+        // thread could also take the connection first, so that the simulation would wait.
+        if may_wait && (!is_ready || self.inbound.has_waiter) {
+            self.inbound.has_waiter = true;
+            return Ok(Answer::Continue);
+        }
+        if !is_ready {
+            return Ok(Answer::Fail(libc::EAGAIN));
         }
         let (stream, _) = listener.accept()?;
         stream.set_nonblocking(flags & libc::SOCK_NONBLOCK != 0)?;

@@ -79,6 +79,7 @@ account = "/var/run/secrets/kubernetes.io/serviceaccount/"
 namespace = open(account + "namespace").read()
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 tls.load_cert_chain(os.environ["TMPDIR"] + "/k8s-webhook-server/serving-certs/tls.crt", "/tmp/k8s-webhook-server/serving-certs/tls.key")
+http.server.socketserver.TCPServer(("", 9443), Webhook).server_close()
 server = http.server.socketserver.TCPServer(("", 9443), Webhook)
 server.socket = tls.wrap_socket(server.socket, server_side=True)
 threading.Thread(target=server.serve_forever).start()
@@ -90,6 +91,7 @@ def call(method, path, body=None):
     api.request(method, path, body and json.dumps(body), headers)
     return json.load(api.getresponse())
 
+call("GET", "/apis/apps/v1/deployments")
 while True:
     for site in call("GET", "/apis/example.com/v1/sites")["items"]:
         page = {"metadata": {"name": site["metadata"]["name"]}, "data": site["spec"]}
@@ -117,10 +119,11 @@ fn project(sample: &str) -> Checkout {
 #[test]
 fn bug_is_found_without_a_scenario_and_in_the_scenarios_that_are_written_out() {
     let checkout = project("shop");
-    let limits = " --nodes 0 --test create --disturbances spec-change --max-findings 1 -- ";
+    let limits = " --nodes 0 --test create --disturbances spec-change -- ";
 
     let output = checkout.run(1, &block("explore-project").text.replace(" -- ", limits));
     assert_has(&output, "luthier explore . --test create");
+    assert!(!output.contains("system/manager: start with"), "{output}");
 
     let commands = block("explore-export").text;
     let (export, search) = commands.split_once('\n').unwrap();

@@ -8,7 +8,7 @@ use kube::{
 };
 use luthier::{
     core::Next,
-    kube::{Controller, ObjectsExt, Parts, ReconcileResult, Writer},
+    kube::{Controller, Informers, ObjectsExt, Parts, ReconcileResult, Writer, generation_changed},
     testing::{Identity, Result, TestCluster, secs},
 };
 use serde_json::json;
@@ -91,6 +91,30 @@ fn apply_after_another_write_of_the_same_reconcile_is_sent() {
         c.apply_object(&site).await?;
         c.sleep(secs(30)).await;
         until_secret(&c, "one").await
+    });
+}
+
+#[test]
+fn second_status_of_a_reconcile_is_sent_also_for_an_object_from_other_informers() {
+    async fn count_twice(site: Arc<Site>, writer: Writer) -> ReconcileResult {
+        writer.apply_status(&*site, SiteStatus { count: 1 }).await?;
+        writer.apply_status(&*site, SiteStatus { count: 2 }).await?;
+        Ok(Next::After(secs(10)))
+    }
+
+    api_only().run(1, async |c| {
+        let _op = start(&c, |parts| {
+            let sites = Informers::new(parts.env.clone(), parts.client.clone()).all();
+            Controller::new("sites", parts, &sites.when(generation_changed), count_twice)
+                .skips_repeated_applies()
+        })
+        .await?;
+        c.apply_object(&site("a", "one")).await?;
+        c.sleep(secs(15)).await;
+
+        let status = c.api::<Site>().get("a").await?.status;
+        assert_eq!(status, Some(SiteStatus { count: 2 }));
+        Ok(())
     });
 }
 

@@ -92,11 +92,13 @@ fn object_waits_for_its_own_namespace_in_each_cache_and_not_for_a_forbidden_one(
 }
 
 #[test]
-fn forbidden_cache_holds_the_controller_that_watches_it_even_when_another_syncs_twice() {
+fn watched_cache_with_a_forbidden_namespace_holds_all_objects_even_when_another_syncs_twice() {
     api_only().run(1, async |c| {
         allow(&c, "default", "configmaps").await?;
+        allow(&c, "default", "secrets").await?;
         let (_op, seen) = start(&c, |controller, parts| {
-            controller.watches(&parts.informers.all::<Secret>(), |it| [key_of(it)])
+            let secrets = parts.informers.of::<Secret>().namespaces(NAMESPACES);
+            controller.watches(&secrets.start(), |it| [key_of(it)])
         })
         .await?;
         assert!(after_a_minute(&c, &seen).await.is_empty());
