@@ -444,10 +444,8 @@ impl<K: KnownKind + Send + Sync + 'static> ControlLoop for Controller<K> {
         let next = recorded(record.writes.clone(), step).await?;
 
         // The function has ignored a conflict, and a predicate may hide the change that caused it.
-        Ok(if writer.is_outdated() {
-            retry_soon(next)
-        } else {
-            next
-        })
+        let is_outdated = writer.is_outdated();
+        writer.finish();
+        Ok(if is_outdated { retry_soon(next) } else { next })
     }
 }

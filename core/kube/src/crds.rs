@@ -5,7 +5,8 @@ mod narrowing;
 use crate::{
     ApiError, Error, ErrorKind,
     reflector::{describe, with_timeout},
-    requests::{ABSENT_VERSION, Target, decode},
+    requests::{ABSENT_VERSION, decode},
+    target::Target,
 };
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Client;

@@ -1,10 +1,6 @@
 //! Finalizers: clean-up that must finish before an object is deleted.
 
-use crate::{
-    ApiError, Writer,
-    kind::KnownKind,
-    requests::{Target, metadata_in},
-};
+use crate::{ApiError, Writer, kind::KnownKind, requests::metadata_in, target::Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Error, ResourceExt};
 use luthier_core::Next;

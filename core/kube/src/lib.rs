@@ -134,6 +134,7 @@ mod shards;
 mod shutdown;
 mod sink;
 mod sources;
+mod target;
 mod trigger;
 mod trim;
 mod trimmed_pod;

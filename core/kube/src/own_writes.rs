@@ -34,7 +34,8 @@ const MAX_SENT_STATUSES: usize = 64;
 /// The writes for one key of a controller that a cache may still lack.
 pub(crate) struct OwnWrites {
     watches: Watches,
-    pending: Mutex<BTreeMap<Location, Pending>>,
+    /// A node of the map has room for eleven entries, and most objects have two. So keys are boxed.
+    pending: Mutex<BTreeMap<Box<Location>, Pending>>,
     /// The objects that a reconcile has tried to create or change, while those are collected.
     wanted: Mutex<Option<BTreeSet<Location>>>,
     statuses: Mutex<VecDeque<SentStatus>>,
@@ -114,7 +115,7 @@ impl OwnWrites {
             }
         }
 
-        *lock(&self.statuses) = VecDeque::new();
+        self.forget_statuses();
         if let Some(check) = lock(&self.overdue).take() {
             check.passed();
         }
@@ -136,6 +137,10 @@ impl OwnWrites {
         later
             .filter_map(|sent| serde_json::from_slice(&sent.body).ok())
             .collect()
+    }
+
+    pub(crate) fn forget_statuses(&self) {
+        *lock(&self.statuses) = VecDeque::new();
     }
 
     /// Returns whether `location` has been deleted since the last wait.
@@ -175,7 +180,7 @@ impl OwnWrites {
 
     fn record(&self, location: Location, outcome: Outcome) {
         let mut writes = lock(&self.pending);
-        let pending = writes.entry(location).or_insert(Pending {
+        let pending = writes.entry(Box::new(location)).or_insert(Pending {
             version: 0,
             last: outcome,
             has_deletion: false,

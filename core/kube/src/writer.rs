@@ -14,8 +14,9 @@ use crate::{
     kind::{KnownKind, has_cluster_scope, required_types},
     location::Location,
     own_writes::{OwnWrites, recording},
-    requests::{Target, invalid, outdated},
+    requests::{invalid, outdated},
     sources::group,
+    target::Target,
     watch::Watches,
 };
 use kube::{
@@ -301,6 +302,13 @@ impl Writer {
             cancel: cx.cancel.clone(),
             reconcile: Some(Arc::new(reconcile)),
             ..self.clone()
+        }
+    }
+
+    /// Frees what only this reconcile needs, unless a task of its function still has the writer.
+    pub(crate) fn finish(self) {
+        if let Some(reconcile) = self.reconcile.and_then(Arc::into_inner) {
+            reconcile.writes.forget_statuses();
         }
     }
 

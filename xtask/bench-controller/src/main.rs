@@ -118,9 +118,14 @@ async fn measure(operator: &str, size: usize) -> Outcome<Cost> {
 fn start_server() -> Outcome<(Running, String)> {
     let luthier = env::var_os("LUTHIER").ok_or("LUTHIER must name the binary `luthier`")?;
     let mut command = Command::new(luthier);
-    command.args(["test-server", "--api-only"]);
+    command
+        .args(["test-server", "--api-only"])
+        .stderr(Stdio::null());
     let mut server = Running(command.stdout(Stdio::piped()).spawn()?);
     let kubeconfig = io::read_to_string(server.0.stdout.take().ok_or("no standard output")?)?;
+    if kubeconfig.is_empty() {
+        return Err("`luthier test-server --api-only` printed no kubeconfig".into());
+    }
     Ok((server, kubeconfig))
 }
 

@@ -1,6 +1,6 @@
 //! The scenarios of a kubebuilder project, which has none of its own.
 //!
-//! Sources: kubebuilder's `docs/book/src/reference/project-config.md`, and the targets `deploy` and
+//! Sources: the chapter "Project Config" of kubebuilder's book, and the targets `deploy` and
 //! `manifests` of the Makefile that it scaffolds.
 
 use super::{

@@ -48,7 +48,7 @@ const FILES: [(&str, &str); 5] = [
     ("config/default/crd.yaml", DEFINITION),
     ("config/default/manager.yaml", MANAGER),
     ("config/samples/all.yaml", SAMPLES),
-    ("docs/01-introduction.md", "# Shop"),
+    ("notes/01-introduction.md", "# Shop"),
 ];
 
 fn steps_of(scenario: &Scenario) -> Vec<String> {

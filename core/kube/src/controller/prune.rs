@@ -5,7 +5,7 @@
 
 use crate::{
     ApiError, Objects, Writer, controller_of, kind::KnownKind, location::Location,
-    own_writes::OwnWrites, requests::Target, writer::PRUNED_BY,
+    own_writes::OwnWrites, target::Target, writer::PRUNED_BY,
 };
 use async_trait::async_trait;
 use kube::{Error, core::ObjectMeta};

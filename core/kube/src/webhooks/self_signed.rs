@@ -5,7 +5,7 @@
 //! is conditional, so no election is needed.
 
 use crate::{
-    Informers, ObjectKey, Objects, error::BoxError, reflector::with_timeout, requests::Target,
+    Informers, ObjectKey, Objects, error::BoxError, reflector::with_timeout, target::Target,
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures::{StreamExt, stream};

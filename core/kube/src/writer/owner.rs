@@ -7,7 +7,8 @@ use super::{Reconcile, Writer, text};
 use crate::{
     ApiError, ObjectKey,
     kind::{KnownKind, required_types},
-    requests::{Target, metadata_in},
+    requests::metadata_in,
+    target::Target,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::{

@@ -10,8 +10,9 @@ use super::{Writer, owner::Owner, text};
 use crate::{
     error::ALREADY_OWNED,
     location::Location,
-    requests::{ABSENT_VERSION, Reply, Stored, Target, is_conflict_of_object},
+    requests::{ABSENT_VERSION, Stored, is_conflict_of_object},
     sources::group,
+    target::{Reply, Target},
     watch::Watches,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;

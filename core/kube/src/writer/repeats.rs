@@ -4,10 +4,7 @@
 //! same apply would return it again.
 
 use super::{Reconcile, Writer, ownership::Ownership};
-use crate::{
-    location::Location,
-    requests::{Stored, Target},
-};
+use crate::{location::Location, requests::Stored, target::Target};
 use kube::{Resource, core::ObjectMeta};
 use luthier_env::lock;
 use serde::de::DeserializeOwned;

@@ -8,7 +8,8 @@ use super::{Writer, repeats::Part};
 use crate::{
     ApiError, key_of,
     kind::{KnownKind, required_types},
-    requests::{Reply, Stored, Target, decode, is_conflict_of_object},
+    requests::{Stored, decode, is_conflict_of_object},
+    target::{Reply, Target},
     version_of,
 };
 use kube::{

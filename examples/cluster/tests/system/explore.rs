@@ -127,12 +127,16 @@ fn correct_operator_passes_with_the_settings_of_the_manual() {
     let settings = checkout.read("copy/scenario/luthier.yaml") + &block("explore-hosts").text;
     checkout.file("copy/scenario/luthier.yaml", &settings);
 
-    let runs = few_or_all(1, 2000);
+    let runs = few_or_all(20, 2000);
     let output = checkout.run(
         0,
         &format!("luthier explore copy/scenario --max-runs {runs} -- {CORRECT}"),
     );
     assert_has(&output, "findings: 0");
+    assert!(
+        !output.contains(" 0 of "),
+        "a kind took no effect:\n{output}"
+    );
 }
 
 #[test]

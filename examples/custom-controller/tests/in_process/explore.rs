@@ -42,6 +42,20 @@ fn explorer(cluster: Builder, controller: Controller, ending: Ending) -> Explore
     })
 }
 
+/// Searches far enough for each kind of disturbance that applies to take effect, or in a full run
+/// to the end.
+fn search_each_kind(explorer: luthier::testing::Explorer) {
+    let report = explorer
+        .with_max_runs(luthier_lab::few_or_all(20, 2000))
+        .run();
+    println!("{report}");
+    let mut kinds = report
+        .coverage()
+        .iter()
+        .filter(|it| it.runs + it.left_out > 0);
+    assert!(kinds.all(|it| it.effective > 0));
+}
+
 #[test]
 fn short_search_finds_nothing_in_either_controller() {
     for controller in [Controller::Kit, Controller::Plain] {
@@ -53,12 +67,10 @@ fn short_search_finds_nothing_in_either_controller() {
 
 #[test]
 fn search_with_a_node_finds_nothing_in_either_controller() {
-    // The explorer's default is 2,000.
-    let max_runs = luthier_lab::few_or_all(2, 2000);
     for controller in [Controller::Kit, Controller::Plain] {
         for ending in [Ending::Scaled, Ending::Deleted] {
             let explorer = explorer(TestCluster::builder(), controller, ending);
-            println!("{}", explorer.with_max_runs(max_runs).run());
+            search_each_kind(explorer);
         }
     }
 }
@@ -88,6 +100,5 @@ fn search_of_the_built_program_finds_nothing() {
         c.until_gone::<WebApp>("shop").await?;
         c.until_gone::<ConfigMap>("kube-public/default.shop").await
     });
-    let max_runs = luthier_lab::few_or_all(1, 2000);
-    println!("{}", explorer.with_max_runs(max_runs).run());
+    search_each_kind(explorer);
 }

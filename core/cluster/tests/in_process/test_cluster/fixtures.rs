@@ -65,3 +65,19 @@ pub(crate) fn assert_fails<T: Debug, E: ToString + Debug>(result: Result<T, E>, 
         assert!(text.contains(part), "{part:?} is not in:\n{text}");
     }
 }
+
+/// Searches far enough for each kind of disturbance that applies to take effect, or in a full run
+/// to the end. The search must find nothing.
+pub(crate) fn search_each_kind(
+    explorer: luthier::testing::Explorer,
+) -> luthier::testing::Exploration {
+    let report = explorer
+        .with_max_runs(luthier_lab::few_or_all(24, 2000))
+        .run();
+    let mut kinds = report
+        .coverage()
+        .iter()
+        .filter(|it| it.runs + it.left_out > 0);
+    assert!(kinds.all(|it| it.effective > 0), "{report}");
+    report
+}

@@ -30,10 +30,7 @@ fn search_finds_nothing_in_the_operator_of_the_tutorial() {
     let explorer = TestCluster::builder()
         .api_only()
         .explore(tests::publish_shop);
-    let report = explorer
-        .with_max_runs(luthier_lab::few_or_all(2, 2000))
-        .run();
-    assert!(report.runs() >= 2);
+    crate::test_cluster::fixtures::search_each_kind(explorer);
 }
 
 async fn publish_once(site: Arc<Site>, writer: Writer) -> ReconcileResult {

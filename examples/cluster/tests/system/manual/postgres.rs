@@ -1,15 +1,17 @@
 //! The page on PostgreSQL.
 
 use super::{machines::Machines, tutorials::SERVER_READY};
-use luthier_lab::{manual::block, postgres::Postgres};
+use luthier_lab::{
+    manual::{Block, block},
+    postgres::Postgres,
+};
 
 #[test]
 fn snapshot_moves_a_cluster_from_raft_to_postgres_and_back() {
     let machines = Machines::new(&[]);
     let [.., machine] = machines.all();
     let database = Postgres::start();
-    let start = |name: &str| {
-        let mut block = block(name);
+    let start = |mut block: Block| {
         block.text = block.text.replace("$DATABASE_URL", &database.url());
         machine.start(&block, SERVER_READY)
     };
@@ -25,14 +27,14 @@ fn snapshot_moves_a_cluster_from_raft_to_postgres_and_back() {
     create("a");
     drop(on_raft);
 
-    let moved = start("postgres-move");
+    let moved = start(block("postgres-move"));
     create("b");
     drop(moved);
-    let restarted = start("postgres-server");
+    let restarted = start(block("postgres-server"));
     assert_eq!(values(), "a b ");
     drop(restarted);
 
-    let _back = start("postgres-move-back");
+    let _back = start(block("postgres-move-back"));
     drop(database);
     create("c");
     assert_eq!(values(), "a b c ");

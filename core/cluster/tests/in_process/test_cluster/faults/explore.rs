@@ -474,7 +474,7 @@ fn planted_bugs_are_found_without_a_hint() {
 
 #[test]
 fn correct_operator_gives_no_finding_and_two_rights_are_unused() {
-    let exploration = explorer(Bug::None).with_max_runs(few_or_all(1, 2000)).run();
+    let exploration = crate::test_cluster::fixtures::search_each_kind(explorer(Bug::None));
     println!("{exploration}");
 
     // Only the whole search reaches the error paths that use the rights to other resources.

@@ -297,8 +297,5 @@ fn search_finds_nothing_in_a_plain_controller_whose_child_is_named_by_the_spec()
         c.until("a", |site: &Site| site.status.is_some()).await?;
         c.settle().await
     });
-    let report = explorer
-        .with_max_runs(luthier_lab::few_or_all(2, 2000))
-        .run();
-    assert!(report.runs() >= 2);
+    crate::test_cluster::fixtures::search_each_kind(explorer);
 }
