@@ -100,14 +100,14 @@ pub(crate) async fn create(
     let exists = "SELECT FROM pg_namespace WHERE nspname = $1";
     let schema = connection.target.schema.clone();
     let found = connection.query(exists, &[(&schema, Type::TEXT)]).await?;
-    if found.is_empty() {
-        if let Err(error) = connection.run("CREATE SCHEMA @").await {
-            let reason = error.source().map(error_chain).unwrap_or_default();
-            return Err(connection.unavailable(format!(
-                "{reason}. An administrator can create the schema instead: CREATE SCHEMA {schema} \
+    if found.is_empty()
+        && let Err(error) = connection.run("CREATE SCHEMA @").await
+    {
+        let reason = error.source().map(error_chain).unwrap_or_default();
+        return Err(connection.unavailable(format!(
+            "{reason}. An administrator can create the schema instead: CREATE SCHEMA {schema} \
                  AUTHORIZATION <user>"
-            )));
-        }
+        )));
     }
     connection.run(include_str!("schema.sql")).await?;
 

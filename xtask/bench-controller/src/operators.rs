@@ -8,8 +8,6 @@ use kube::{
 };
 use std::time::Duration;
 
-include!("../../../core/cluster/examples/tutorials/operator.rs");
-
 /// The default of luthier's `Options`. Without a limit, kube-runtime would reconcile all objects at
 /// once, and need much more memory.
 const WORKERS: u16 = 4;
@@ -62,3 +60,5 @@ async fn publish_plainly(site: Arc<Site>, client: Arc<kube::Client>) -> kube::Re
         .await?;
     Ok(Action::await_change())
 }
+
+include!("../../../core/cluster/examples/tutorials/operator.rs");

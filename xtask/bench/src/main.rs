@@ -266,7 +266,15 @@ mod tests {
         let mut commands = luthier_lab::manual::invocations("cargo xtask bench");
         // xtask passes these to other programs.
         let is_standalone = |name: &String| {
-            ["explore", "fleet", "sched", "store", "wireguard"].contains(&name.as_str())
+            [
+                "controller",
+                "explore",
+                "fleet",
+                "sched",
+                "store",
+                "wireguard",
+            ]
+            .contains(&name.as_str())
         };
         commands.retain(|command| !command.words.first().is_some_and(is_standalone));
         assert!(!commands.is_empty());

@@ -68,7 +68,7 @@ impl Postgres {
 
     /// Replaces the files of this server, which must be stopped, with those of a [copy](Self::copy).
     pub fn restore(&self, copy: &Self) {
-        luthier_fstree::remove(&self.data()).expect("the data should be removable");
+        luthier_fstree::remove(self.data()).expect("the data should be removable");
         succeed(
             Command::new("cp")
                 .arg("-a")

@@ -317,7 +317,7 @@ impl Components {
         }))
     }
 
-    #[cfg(feature = "server")]
+    #[cfg(any(feature = "server", feature = "controllers"))]
     pub(crate) fn has_controllers(&self) -> bool {
         #[cfg(feature = "controllers")]
         return !self.controllers.is_disabled;

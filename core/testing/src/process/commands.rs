@@ -1,4 +1,8 @@
 //! Programs that act for the scenario, such as kubectl in a step of `luthier explore`.
+#![allow(
+    clippy::disallowed_types,
+    reason = "only one task waits on the channel"
+)]
 
 use super::{
     Instance, Pod, PodOptions,

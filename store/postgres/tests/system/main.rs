@@ -1,4 +1,5 @@
 //! Tests against Debian's PostgreSQL and PgBouncer.
+#![allow(clippy::unwrap_used, reason = "tests")]
 
 mod checkpoints;
 mod contract;

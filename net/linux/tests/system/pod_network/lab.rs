@@ -96,6 +96,8 @@ impl Host {
             host.path()
         ));
         host.sh("ip address add 192.0.2.2/24 dev uplink; ip link set uplink up");
+        // The kernel reports the carrier a little later, which would look like a change by the test.
+        sh("until ip -br link show uplink | grep -q ' UP '; do sleep 0.01; done");
         host
     }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 async fn publish(site: Arc<Site>, writer: Writer) -> ReconcileResult {
     let page = json!({ "data": { "secret": site.spec.secret } });
     let child: ConfigMap = writer.apply_owned(&*site, page).await?;
-    assert_eq!(child.data.unwrap()["secret"], site.spec.secret);
+    assert_eq!(child.data.unwrap_or_default()["secret"], site.spec.secret);
     let stored = writer.apply_status(&*site, SiteStatus { count: 1 }).await?;
     assert_eq!(stored.status, Some(SiteStatus { count: 1 }));
     Ok(Next::After(secs(10)))

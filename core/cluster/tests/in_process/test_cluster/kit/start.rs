@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::ResourceExt;
 use luthier::{
     core::Next,
+    env::lock,
     kube::{Controller, Operator, Parts, key_of},
     testing::{Process, Result, TestCluster, secs},
 };
@@ -48,7 +49,7 @@ async fn start(c: &TestCluster, add_secrets: AddSecrets) -> Result<(Process, See
         let record = record.clone();
         let maps = parts.informers.of().namespaces(NAMESPACES).start();
         let reconcile = move |map: Arc<ConfigMap>, _| {
-            record.lock().unwrap().extend(map.namespace());
+            lock(&record).extend(map.namespace());
             async { Ok(Next::Done) }
         };
         add_secrets(Controller::new("maps", parts, &maps, reconcile), parts)
@@ -60,7 +61,7 @@ async fn start(c: &TestCluster, add_secrets: AddSecrets) -> Result<(Process, See
 
 async fn after_a_minute(c: &TestCluster, seen: &Seen) -> Vec<String> {
     c.sleep(secs(60)).await;
-    seen.lock().unwrap().iter().cloned().collect()
+    lock(seen).iter().cloned().collect()
 }
 
 #[test]
@@ -124,7 +125,7 @@ fn cache_that_only_wakes_does_not_hold_the_controller_and_wakes_it_once_allowed(
         .await?;
         assert_eq!(after_a_minute(&c, &seen).await, ["default"]);
 
-        seen.lock().unwrap().clear();
+        lock(&seen).clear();
         allow(&c, "default", "secrets").await?;
         assert_eq!(after_a_minute(&c, &seen).await, ["default"]);
         Ok(())
