@@ -76,13 +76,9 @@ type AddSource = Box<dyn Fn(&mut Sources<ObjectKey>) + Send + Sync>;
 /// the function is called again with the new state, even if it ignores the error.
 ///
 /// The function is first called once the caches given to [`new`](Self::new), [`owns`](Self::owns)
-/// and [`watches`](Self::watches) have synced. If one given to `new` or `owns` has several
-/// [namespaces](crate::InformerBuilder::namespaces) and is forbidden to read some, the objects in its
-/// other namespaces do not wait for those.
+/// and [`watches`](Self::watches) have synced.
 ///
 /// # Caveats
-/// If the function reads such a cache across namespaces, give it to `watches` too.
-///
 /// A cache need not show a write during the call that makes it, nor during a call for another
 /// object. A task that the function spawns must write through the [`Writer`] or its client.
 ///
@@ -216,6 +212,18 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
             let map = map.clone();
             sources.deltas(subscribe(), move |object| map(object).into_iter().collect());
         }));
+        self
+    }
+
+    /// Lets the objects in the other namespaces start, if a cache given to [`new`](Self::new) or
+    /// [`owns`](Self::owns) is forbidden to read some of its
+    /// [namespaces](crate::InformerBuilder::namespaces).
+    ///
+    /// # Assumptions
+    /// The function reads those caches only in the namespace of its object. A cache given to
+    /// [`watches`](Self::watches) must still sync whole.
+    pub fn starts_by_namespace(self) -> Self {
+        self.partial_caches.allow();
         self
     }
 

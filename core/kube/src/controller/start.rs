@@ -8,21 +8,35 @@ use futures::{
 };
 use luthier_core::Delta;
 use luthier_env::lock;
-use std::sync::{Arc, Mutex};
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 type HasSynced = Box<dyn Fn(&ObjectKey) -> bool + Send + Sync>;
 
 /// The caches that let the loop start when they had synced only in part.
 #[derive(Clone, Default)]
-pub(super) struct PartialCaches(Arc<Mutex<Vec<HasSynced>>>);
+pub(super) struct PartialCaches {
+    is_allowed: Arc<AtomicBool>,
+    caches: Arc<Mutex<Vec<HasSynced>>>,
+}
 
 impl PartialCaches {
-    /// Subscribes to `cache`, which counts as synced also when only its forbidden part is missing.
+    pub(super) fn allow(&self) {
+        self.is_allowed.store(true, Relaxed);
+    }
+
+    /// Subscribes to `cache`. If that is allowed, it counts as synced also when only its forbidden
+    /// part is missing.
     pub(super) fn subscribe<T: Send + Sync + 'static>(
         &self,
         cache: &Objects<T>,
     ) -> BoxStream<'static, Delta<T>> {
-        let caches = self.0.clone();
+        if !self.is_allowed.load(Relaxed) {
+            return cache.subscribe();
+        }
+        let caches = self.caches.clone();
         let in_part = cache.ready_in_part().map(move |has_synced| {
             lock(&caches).push(has_synced);
             Delta::Synced
@@ -32,7 +46,7 @@ impl PartialCaches {
 
     /// Returns whether each of the caches has synced the namespace of `key`.
     pub(super) fn have_synced(&self, key: &ObjectKey) -> bool {
-        lock(&self.0).iter().all(|has_synced| has_synced(key))
+        lock(&self.caches).iter().all(|has_synced| has_synced(key))
     }
 }
 

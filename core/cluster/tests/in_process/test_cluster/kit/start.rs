@@ -70,7 +70,7 @@ fn object_waits_for_its_own_namespace_in_each_cache_and_not_for_a_forbidden_one(
         allow(&c, "default", "configmaps").await?;
         allow(&c, "kube-public", "configmaps").await?;
         let (_op, seen) = start(&c, |controller, parts| {
-            controller.owns(
+            controller.starts_by_namespace().owns(
                 &parts
                     .informers
                     .of::<Secret>()
@@ -99,7 +99,9 @@ fn watched_cache_with_a_forbidden_namespace_holds_all_objects_even_when_another_
         allow(&c, "default", "secrets").await?;
         let (_op, seen) = start(&c, |controller, parts| {
             let secrets = parts.informers.of::<Secret>().namespaces(NAMESPACES);
-            controller.watches(&secrets.start(), |it| [key_of(it)])
+            controller
+                .starts_by_namespace()
+                .watches(&secrets.start(), |it| [key_of(it)])
         })
         .await?;
         assert!(after_a_minute(&c, &seen).await.is_empty());
@@ -118,9 +120,11 @@ fn cache_that_only_wakes_does_not_hold_the_controller_and_wakes_it_once_allowed(
         c.apply_yaml("{ apiVersion: v1, kind: Secret, metadata: { name: a } }")
             .await?;
         let (_op, seen) = start(&c, |controller, parts| {
-            controller.wakes_on(&parts.informers.namespaced::<Secret>("default"), |it| {
-                [key_of(it)]
-            })
+            controller
+                .starts_by_namespace()
+                .wakes_on(&parts.informers.namespaced::<Secret>("default"), |it| {
+                    [key_of(it)]
+                })
         })
         .await?;
         assert_eq!(after_a_minute(&c, &seen).await, ["default"]);
@@ -128,6 +132,16 @@ fn cache_that_only_wakes_does_not_hold_the_controller_and_wakes_it_once_allowed(
         lock(&seen).clear();
         allow(&c, "default", "secrets").await?;
         assert_eq!(after_a_minute(&c, &seen).await, ["default"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn forbidden_namespace_holds_all_objects_by_default() {
+    api_only().run(1, async |c| {
+        allow(&c, "default", "configmaps").await?;
+        let (_op, seen) = start(&c, |controller, _| controller).await?;
+        assert!(after_a_minute(&c, &seen).await.is_empty());
         Ok(())
     });
 }
