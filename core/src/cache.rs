@@ -119,7 +119,7 @@ pub trait Cache<K, T>: Debug + Send + Sync {
     /// Waits until the cache has completed its initial sync.
     fn ready(&self) -> BoxFuture<'static, ()>;
     /// Waits until the cache has synced only in part, because it is forbidden to read the rest. The
-    /// result tells whether the part that would hold a key has synced by now.
+    /// result returns whether the part that would hold a key has synced by now.
     ///
     /// For a cache that syncs as a whole it never completes, which is the default.
     fn ready_in_part(&self) -> BoxFuture<'static, Box<dyn Fn(&K) -> bool + Send + Sync>>

@@ -146,7 +146,8 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
     /// Reconciles an object also when one of the `children` that it controls changes.
     pub fn owns<C: Resource + Send + Sync + 'static>(self, children: &Objects<C>) -> Self {
         // A child is in its owner's namespace, so the owner need not wait for the others.
-        let (children, partial_caches) = (children.clone(), self.partial_caches.clone());
+        let children = children.clone();
+        let partial_caches = self.partial_caches.clone();
         let subscribe = move || partial_caches.subscribe(&children);
         let Some(resource) = K::fixed() else {
             let parents = self.objects.clone();

@@ -52,13 +52,19 @@ pub trait ObjectsExt<K> {
         Self: Deref<Target = dyn Cache<ObjectKey, K>>,
         K: Resource + 'static,
     {
-        let Some(uid) = &owner.meta().uid else {
-            return vec![];
-        };
-        let mut children = self.by_index("owner", uid);
-        children.retain(|child| controller_of(&**child).is_some_and(|it| it.uid == *uid));
-        children
+        let uid = owner.meta().uid.as_deref();
+        uid.map_or_else(Vec::new, |uid| controlled_by_uid(&**self, uid))
     }
+}
+
+/// Returns the objects whose controller has `uid`, sorted by key.
+pub(crate) fn controlled_by_uid<K: Resource>(
+    objects: &dyn Cache<ObjectKey, K>,
+    uid: &str,
+) -> Vec<Arc<K>> {
+    let mut children = objects.by_index("owner", uid);
+    children.retain(|child| controller_of(&**child).is_some_and(|it| it.uid == uid));
+    children
 }
 
 impl<K: Resource + Send + Sync + 'static> ObjectsExt<K> for Objects<K> {

@@ -130,7 +130,8 @@ impl<'a> Target<'a> {
     }
 
     pub(crate) async fn merge(&self, patch: &Value) -> Result<Reply, Error> {
-        let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
+        let params = PatchParams::default();
+        let patch = Patch::Merge(patch);
         let request = self.collection.patch(&self.name, &params, &patch);
         self.write("patch", request).await
     }

@@ -46,7 +46,7 @@ pub(super) enum Derived {
 /// A folder with a `PROJECT` file.
 pub(super) struct Project {
     folder: PathBuf,
-    /// The kinds that it defines, each with the place that says so.
+    /// The kinds that it defines, each with its file and line.
     kinds: Vec<(String, String)>,
     samples: Vec<Object>,
 }

@@ -84,8 +84,7 @@ pub(super) fn read_all(flags: &Explore) -> Outcome<Vec<Scenario>> {
 fn project_folder(argument: &Path, problems: &Problems) -> Option<PathBuf> {
     let path: PathBuf = argument.components().collect();
     if path.ends_with(project::FILE_NAME) && path.is_file() {
-        let parent = path.parent().filter(|it| *it != Path::new(""));
-        return Some(parent.unwrap_or(Path::new(".")).to_owned());
+        return Some(folder_of(&path).to_owned());
     }
     if !path.join(project::FILE_NAME).is_file() || path.join(SUITE_FILE_NAME).exists() {
         return None;
@@ -168,8 +167,7 @@ fn read_folders(flags: &Explore, problems: &Problems) -> Vec<Scenario> {
 fn find(flags: &Explore, problems: &Problems) -> Vec<(PathBuf, Settings)> {
     let path: PathBuf = flags.scenario.components().collect();
     let (folder, suite_file) = if path.is_file() {
-        let parent = path.parent().filter(|it| *it != Path::new(""));
-        (parent.unwrap_or(Path::new(".")), path.clone())
+        (folder_of(&path), path.clone())
     } else {
         (&*path, path.join(SUITE_FILE_NAME))
     };
@@ -214,6 +212,11 @@ fn find(flags: &Explore, problems: &Problems) -> Vec<(PathBuf, Settings)> {
         found.extend(folders.into_iter().map(|it| (it, settings.clone())));
     }
     found
+}
+
+fn folder_of(file: &Path) -> &Path {
+    let parent = file.parent().filter(|it| *it != Path::new(""));
+    parent.unwrap_or(Path::new("."))
 }
 
 /// A numbered folder is a step, unless its files have numbers too: then it is a scenario.

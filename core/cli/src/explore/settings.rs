@@ -94,7 +94,7 @@ pub(super) struct Source {
     pub(super) namespace: Option<String>,
     pub(super) release: Option<String>,
     pub(super) values: Vec<PathBuf>,
-    /// What may help if it cannot be rendered.
+    /// A remedy to add to the error if it cannot be rendered.
     pub(super) advice: Option<String>,
 }
 

@@ -4,8 +4,8 @@
 //! survives a restart. Objects are read with lists, which the role of a cache already allows.
 
 use crate::{
-    ApiError, Objects, Writer, controller_of, kind::KnownKind, location::Location,
-    own_writes::OwnWrites, target::Target, writer::PRUNED_BY,
+    ApiError, Objects, Writer, kind::KnownKind, location::Location, own_writes::OwnWrites,
+    predicates::controlled_by_uid, target::Target, writer::PRUNED_BY,
 };
 use async_trait::async_trait;
 use kube::{Error, core::ObjectMeta};
@@ -36,9 +36,8 @@ impl<C: KnownKind + Send + Sync + 'static> Children for Objects<C> {
         writer: &'a Writer,
     ) -> Result<Vec<(Target<'a>, ObjectMeta)>, Error> {
         let mut children = vec![];
-        for child in self.by_index("owner", uid) {
-            let is_controlled = controller_of(&*child).is_some_and(|owner| owner.uid == uid);
-            if is_controlled && child.meta().deletion_timestamp.is_none() {
+        for child in controlled_by_uid(&**self, uid) {
+            if child.meta().deletion_timestamp.is_none() {
                 children.push((writer.target(&*child).await?, child.meta().clone()));
             }
         }

@@ -61,10 +61,12 @@ impl PodOptions {
 
     /// Returns `main` as it runs at `pace`.
     pub(crate) fn paced(&self, main: Main, pace: Pace) -> Main {
-        match (pace.is_real(), self.keeps_hooks) {
-            (true, true) => main.with_shared_pod(),
-            (true, false) => main.with_real_time(),
-            (false, _) => main,
+        if !pace.is_real() {
+            main
+        } else if self.keeps_hooks {
+            main.with_shared_pod()
+        } else {
+            main.with_real_time()
         }
     }
 
