@@ -2,6 +2,7 @@
 
 use crate::Outcome;
 use std::{
+    io::{BufRead, BufReader, Read, Write},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -13,6 +14,17 @@ pub(crate) fn succeed(command: &mut Command) -> Outcome {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("`{line}` failed: {status}")),
         Err(error) => Err(format!("cannot start `{line}`: {error}")),
+    }
+}
+
+/// Copies a child's output until it ends, and shows `read` each line.
+pub(crate) fn pass_through(from: impl Read, mut to: impl Write, mut read: impl FnMut(&str)) {
+    let mut from = BufReader::new(from);
+    let mut line = vec![];
+    while from.read_until(b'\n', &mut line).is_ok_and(|n| n > 0) {
+        let _ = to.write_all(&line);
+        read(String::from_utf8_lossy(&line).trim_end());
+        line.clear();
     }
 }
 

@@ -1,6 +1,7 @@
 //! `cargo xtask test`: runs the checks that must pass before a change is merged, or released.
 
 mod entry_points;
+mod failures;
 mod full;
 mod lightweight;
 mod merge;
@@ -11,10 +12,7 @@ mod system;
 
 pub(crate) use selection::SYSTEM_TARGET;
 
-use crate::{
-    Outcome,
-    process::{root, succeed},
-};
+use crate::{Outcome, process::root};
 use luthier_lab::FULL_RUN_VARIABLE;
 use report::Report;
 use std::{env, process::Command};
@@ -67,7 +65,7 @@ impl Settings {
 
     /// Runs `cargo test`. Without `args`, that is the README's command.
     fn test(self, args: &[&str]) -> Outcome {
-        succeed(self.cargo(&["test", "--no-fail-fast"]).args(args))
+        failures::run_tests(self.cargo(&["test", "--no-fail-fast"]).args(args))
     }
 }
 

@@ -1,9 +1,8 @@
 //! The results of the steps, and what they skipped.
 
-use crate::Outcome;
+use crate::{Outcome, process::pass_through};
 use luthier_lab::require;
 use std::{
-    io::{BufRead, BufReader, Write},
     process::{Command, Stdio},
     time::Instant,
 };
@@ -101,18 +100,10 @@ pub(super) fn run_command(command: &mut Command, skipped: &mut Vec<String>) -> O
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|e| e.to_string())?;
-    let mut lines = BufReader::new(child.stderr.take().expect("stderr should be piped"));
-    let (mut line, mut out) = (vec![], std::io::stderr());
-    while lines.read_until(b'\n', &mut line).is_ok_and(|n| n > 0) {
-        let _ = out.write_all(&line);
-        if let Some(reason) = String::from_utf8_lossy(&line)
-            .trim_end()
-            .strip_prefix("SKIPPED ")
-        {
-            skipped.push(reason.to_owned());
-        }
-        line.clear();
-    }
+    let errors = child.stderr.take().expect("stderr should be piped");
+    pass_through(errors, std::io::stderr(), |line| {
+        skipped.extend(line.strip_prefix("SKIPPED ").map(str::to_owned));
+    });
     let status = child.wait().map_err(|e| e.to_string())?;
     if status.success() {
         Ok(())
