@@ -14,7 +14,7 @@ use crate::{
     writer::{Fingerprints, Repeats},
 };
 use async_trait::async_trait;
-use futures::{Stream, StreamExt, future::BoxFuture, stream::BoxStream};
+use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
 use kube::Resource;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::lock;
@@ -232,9 +232,9 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
     /// writes cause the next, so this usually halves the requests.
     ///
     /// # Guarantees
-    /// An apply is skipped only if its body is the same, and a cache holds its object in the very
-    /// version that the earlier apply returned. That cache is one of [`Parts::informers`] with the
-    /// applied type, or for a status, that of the reconciled objects.
+    /// An apply is skipped only if its body is the same, and [`Parts::informers`] have its object
+    /// in the very version that the earlier apply returned. Each of their caches of that kind and
+    /// namespace must hold the whole object, and one must have the applied type.
     ///
     /// # Caveats
     /// A skipped apply returns the cached object, which has no `managedFields`. Admission does not
@@ -314,7 +314,9 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
     /// Returns the object once the cache has the last write to its status.
     async fn current(&self, key: &ObjectKey, record: &Record) -> Option<Arc<K>> {
         let version = record.status_version.load(Relaxed);
-        if version_of(&*self.objects.get(key)?) < version {
+        let is_behind = version_of(&*self.objects.get(key)?) < version;
+        // A cache with a forbidden namespace reaches no version.
+        if is_behind && self.objects.ready().now_or_never().is_some() {
             self.objects.observed(version).await;
         }
         record.status_version.store(0, Relaxed);

@@ -19,7 +19,7 @@ use luthier_env::{Check, Env, Impact, lock};
 use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     sync::Mutex,
     time::Duration,
 };
@@ -34,8 +34,8 @@ const MAX_SENT_STATUSES: usize = 64;
 /// The writes for one key of a controller that a cache may still lack.
 pub(crate) struct OwnWrites {
     watches: Watches,
-    /// A node of the map has room for eleven entries, and most objects have two. So keys are boxed.
-    pending: Mutex<BTreeMap<Box<Location>, Pending>>,
+    /// Sorted by location. A map would take room for eleven entries, where most objects have two.
+    pending: Mutex<Vec<(Location, Pending)>>,
     /// The objects that a reconcile has tried to create or change, while those are collected.
     wanted: Mutex<Option<BTreeSet<Location>>>,
     statuses: Mutex<VecDeque<SentStatus>>,
@@ -107,15 +107,14 @@ impl OwnWrites {
             }
 
             let mut current = lock(&self.pending);
-            if current.get(&location) == Some(&pending) {
-                current.remove(&location);
-            }
-            if current.is_empty() {
-                *current = BTreeMap::new(); // an emptied map keeps its node, for each idle object
+            if let Ok(index) = position(&current, &location)
+                && current[index].1 == pending
+            {
+                current.remove(index);
             }
         }
 
-        self.forget_statuses();
+        self.shrink();
         if let Some(check) = lock(&self.overdue).take() {
             check.passed();
         }
@@ -124,7 +123,7 @@ impl OwnWrites {
 
     /// Returns the newest version that a write to `location` has returned since the last wait.
     pub(crate) fn version_of(&self, location: &Location) -> Option<u64> {
-        Some(lock(&self.pending).get(location)?.version)
+        Some(self.pending_at(location)?.version)
     }
 
     /// Returns the bodies of the writes to the status of `uid` that followed `version`, in their
@@ -139,14 +138,20 @@ impl OwnWrites {
             .collect()
     }
 
-    pub(crate) fn forget_statuses(&self) {
+    /// Forgets the statuses, and frees spare room, which each idle object would otherwise keep.
+    pub(crate) fn shrink(&self) {
         *lock(&self.statuses) = VecDeque::new();
+        lock(&self.pending).shrink_to_fit();
     }
 
     /// Returns whether `location` has been deleted since the last wait.
     pub(crate) fn has_deleted(&self, location: &Location) -> bool {
-        let pending = lock(&self.pending);
-        pending.get(location).is_some_and(|p| p.has_deletion)
+        self.pending_at(location).is_some_and(|p| p.has_deletion)
+    }
+
+    fn pending_at(&self, location: &Location) -> Option<Pending> {
+        let writes = lock(&self.pending);
+        Some(writes[position(&writes, location).ok()?].1)
     }
 
     /// Makes the next wait last until the caches show the present state of `location`.
@@ -180,12 +185,17 @@ impl OwnWrites {
 
     fn record(&self, location: Location, outcome: Outcome) {
         let mut writes = lock(&self.pending);
-        let pending = writes.entry(Box::new(location)).or_insert(Pending {
-            version: 0,
-            last: outcome,
-            has_deletion: false,
-            count: 0,
+        let index = position(&writes, &location).unwrap_or_else(|index| {
+            let first = Pending {
+                version: 0,
+                last: outcome,
+                has_deletion: false,
+                count: 0,
+            };
+            writes.insert(index, (location, first));
+            index
         });
+        let pending = &mut writes[index].1;
         pending.last = outcome;
         pending.has_deletion |= outcome == Outcome::Deleted;
         pending.count += 1;
@@ -202,6 +212,11 @@ impl OwnWrites {
         );
         lock(&self.overdue).get_or_insert_with(new).failed(cause);
     }
+}
+
+/// Returns the index of `location`, or as the error that at which it belongs.
+fn position(writes: &[(Location, Pending)], location: &Location) -> Result<usize, usize> {
+    writes.binary_search_by(|(other, _)| other.cmp(location))
 }
 
 impl Pending {

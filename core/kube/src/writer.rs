@@ -308,7 +308,7 @@ impl Writer {
     /// Frees what only this reconcile needs, unless a task of its function still has the writer.
     pub(crate) fn finish(self) {
         if let Some(reconcile) = self.reconcile.and_then(Arc::into_inner) {
-            reconcile.writes.forget_statuses();
+            reconcile.writes.shrink();
         }
     }
 

@@ -13,7 +13,7 @@ use crate::{
     requests::{ABSENT_VERSION, Stored, is_conflict_of_object},
     sources::group,
     target::{Reply, Target},
-    watch::Watches,
+    watch::{Watch, Watches},
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::{
@@ -24,10 +24,9 @@ use luthier_env::lock;
 use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::{
-    any::Any,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
@@ -125,11 +124,16 @@ impl Ownership {
         }
     }
 
-    /// Returns the copies of a child in the caches that hold whole objects, in their own types.
-    pub(super) fn cached(&self, location: &Location) -> impl Iterator<Item = Box<dyn Any>> {
-        let whole = self.watches.covering(location).into_iter();
-        let whole = whole.filter(|watch| !watch.omits_fields);
-        whole.filter_map(|watch| watch.sink.copy(&location.key))
+    /// Returns the caches of an object's collection if each holds it whole and in the same version,
+    /// and otherwise none. A cache that is behind need not be the one that wakes the controller.
+    pub(super) fn agreeing_caches(&self, location: &Location) -> Vec<Arc<Watch>> {
+        let watches = self.watches.covering(location);
+        let versions = BTreeSet::from_iter(watches.iter().map(|watch| {
+            let metadata = watch.sink.metadata(&location.key);
+            metadata.filter(|_| !watch.omits_fields)?.resource_version
+        }));
+        let agree = versions.len() == 1 && !versions.contains(&None);
+        if agree { watches } else { vec![] }
     }
 
     /// Returns the newest known state of a child, or `None` if it is unknown or gone.

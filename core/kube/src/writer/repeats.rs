@@ -12,7 +12,7 @@ use serde_json::Value;
 use std::{
     collections::BTreeSet,
     hash::{DefaultHasher, Hash, Hasher},
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex},
 };
 
 /// For each apply of one reconcile, the hash of its body and of the object's state after it.
@@ -81,18 +81,22 @@ impl Writer {
 impl Apply<'_> {
     /// Returns the cached object if the apply would not change it.
     pub(super) fn skip<K: Resource + 'static>(&self, caches: &Ownership) -> Option<K> {
-        let mut copies = caches.cached(&self.location);
+        let caches = caches.agreeing_caches(&self.location).into_iter();
+        let mut copies = caches.filter_map(|watch| watch.sink.copy(&self.location.key));
         let cached = copies.find_map(|copy| copy.downcast::<K>().ok())?;
         self.try_skip(cached.meta()).then_some(*cached)
     }
 
     /// Returns the reconciled object if `seen` is from it, and the apply would not change it.
-    pub(super) fn skip_status<K: DeserializeOwned>(&self, seen: &ObjectMeta) -> Option<K> {
+    pub(super) fn skip_status<K: DeserializeOwned>(
+        &self,
+        seen: &ObjectMeta,
+        caches: &Ownership,
+    ) -> Option<K> {
         let version = seen.resource_version.as_ref()?.parse();
         let is_reconciled = seen.uid == self.reconcile.uid && version == Ok(self.repeats.version);
-        // No write is recorded for an object that is in no cache of the controller's parts.
-        let is_written = self.reconcile.status_version.load(Relaxed) != 0;
-        if !is_reconciled || is_written || !self.try_skip(seen) {
+        let is_cached = !caches.agreeing_caches(&self.location).is_empty();
+        if !is_reconciled || !is_cached || !self.try_skip(seen) {
             return None;
         }
         // If `K` does not fit the cached type, the request is sent after all.
@@ -109,7 +113,10 @@ impl Apply<'_> {
         let writes = &self.reconcile.writes;
         let fingerprint = self.fingerprint(&cached.uid, &cached.resource_version);
         // The cache may lack a write that this reconcile has made.
-        let is_written = writes.version_of(&self.location).is_some();
+        let mut collection = self.location.clone();
+        collection.key.name.clear();
+        let is_written =
+            writes.version_of(&self.location).is_some() || writes.version_of(&collection).is_some();
         if is_written || !self.repeats.previous.contains(&fingerprint) {
             return false;
         }

@@ -85,7 +85,10 @@ impl Writer {
 
         let target = self.target(object).await?;
         let apply = self.repeatable(&target, Part::Status, &patch);
-        if let Some(unchanged) = apply.as_ref().and_then(|it| it.skip_status(meta)) {
+        if let Some(unchanged) = apply
+            .as_ref()
+            .and_then(|it| it.skip_status(meta, &self.ownership))
+        {
             return Ok(unchanged);
         }
 

@@ -4,7 +4,7 @@ use super::{Site, SiteStatus, api_only, site, start};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
     Api, ResourceExt,
-    api::{Patch, PatchParams},
+    api::{DeleteParams, ListParams, Patch, PatchParams},
 };
 use luthier::{
     core::Next,
@@ -90,6 +90,63 @@ fn apply_after_another_write_of_the_same_reconcile_is_sent() {
         site.labels_mut().insert("spoil".into(), "yes".into());
         c.apply_object(&site).await?;
         c.sleep(secs(30)).await;
+        until_secret(&c, "one").await
+    });
+}
+
+#[test]
+fn apply_after_a_deletion_of_the_collection_is_sent() {
+    async fn clear_and_publish(site: Arc<Site>, writer: Writer) -> ReconcileResult {
+        if site.labels().contains_key("clear") {
+            let maps = Api::<ConfigMap>::default_namespaced(writer.client());
+            maps.delete_collection(&DeleteParams::default(), &ListParams::default())
+                .await?;
+        }
+        publish(site, writer).await.map(|_| Next::Done)
+    }
+
+    api_only().run(1, async |c| {
+        c.faults()
+            .on("watch", "configmaps")
+            .by("op")
+            .lag_watch(secs(1));
+        let _op = start(&c, |parts| {
+            let _cached = parts.informers.all::<ConfigMap>();
+            Controller::new("sites", parts, &parts.informers.all(), clear_and_publish)
+                .skips_repeated_applies()
+        })
+        .await?;
+        let mut site = site("a", "one");
+        c.apply_object(&site).await?;
+        c.sleep(secs(30)).await;
+
+        site.labels_mut().insert("clear".into(), "yes".into());
+        c.apply_object(&site).await?;
+        c.sleep(secs(30)).await;
+        until_secret(&c, "one").await
+    });
+}
+
+#[test]
+fn child_is_repaired_while_a_cache_that_wakes_nothing_is_behind() {
+    api_only().run(1, async |c| {
+        let slow = c.faults().on("watch", "configmaps").in_namespace("default");
+        slow.by("op").lag_watch(secs(3));
+        let _op = start(&c, |parts| {
+            let _behind = parts.informers.namespaced::<ConfigMap>("default");
+            let once = async |site, writer| publish(site, writer).await.map(|_| Next::Done);
+            Controller::new("sites", parts, &parts.informers.all(), once)
+                .owns(&parts.informers.all::<ConfigMap>())
+                .skips_repeated_applies()
+        })
+        .await?;
+        c.apply_object(&site("a", "one")).await?;
+        c.sleep(secs(30)).await;
+
+        let drift = Patch::Merge(json!({ "data": { "secret": "other" } }));
+        c.api::<ConfigMap>()
+            .patch("a", &PatchParams::default(), &drift)
+            .await?;
         until_secret(&c, "one").await
     });
 }

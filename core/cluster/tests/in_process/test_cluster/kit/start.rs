@@ -1,14 +1,15 @@
 //! The start of a controller that is forbidden to read some of its caches.
 
 use super::api_only;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use kube::ResourceExt;
 use luthier::{
     core::Next,
     env::lock,
-    kube::{Controller, Operator, Parts, key_of},
+    kube::{Controller, Informers, Operator, Parts, Writer, key_of},
     testing::{Process, Result, TestCluster, secs},
 };
+use serde_json::json;
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex},
@@ -21,12 +22,13 @@ type Seen = Arc<Mutex<BTreeSet<String>>>;
 type AddSecrets = fn(Controller<ConfigMap>, &Parts) -> Controller<ConfigMap>;
 
 async fn allow(c: &TestCluster, namespace: &str, resource: &str) -> Result {
+    let rule = format!("resources: [{resource}, {resource}/status], verbs: [list, watch, patch]");
     let role = format!(
         "
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {{ name: {resource} }}
-rules: [{{ apiGroups: [''], resources: [{resource}], verbs: [list, watch] }}]
+rules: [{{ apiGroups: [''], {rule} }}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -142,6 +144,42 @@ fn forbidden_namespace_holds_all_objects_by_default() {
         allow(&c, "default", "configmaps").await?;
         let (_op, seen) = start(&c, |controller, _| controller).await?;
         assert!(after_a_minute(&c, &seen).await.is_empty());
+        Ok(())
+    });
+}
+
+#[test]
+fn status_write_does_not_make_an_object_wait_for_a_forbidden_namespace_of_another_factory() {
+    api_only().run(1, async |c| {
+        allow(&c, "kube-public", "services").await?;
+        let service = "{ apiVersion: v1, kind: Service, metadata: { name: a },
+            spec: { type: ExternalName, externalName: example.com } }";
+        c.apply_yaml_in("kube-public", service).await?;
+        c.faults().on("watch", "services").lag_watch(secs(3));
+
+        let calls = Arc::new(Mutex::new(0));
+        let counter = calls.clone();
+        let reconcile = move |service: Arc<Service>, writer: Writer| {
+            *lock(&counter) += 1;
+            let condition = json!({ "type": "Seen", "status": "True", "reason": "Seen",
+                "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z" });
+            async move {
+                let status = json!({ "conditions": [condition] });
+                writer.apply_status(&*service, status).await?;
+                Ok(Next::After(secs(1)))
+            }
+        };
+        let make = move |parts: &Parts| {
+            let informers = Informers::new(parts.env.clone(), parts.client.clone());
+            let services = informers.of().namespaces(NAMESPACES).start();
+            Controller::new("services", parts, &services, reconcile.clone()).starts_by_namespace()
+        };
+        let run = move |env, client| Operator::new(env, client).with_loop(make.clone()).run();
+        let _op = c.process_with_env("op", c.service_account("default", "op"), run);
+
+        c.sleep(secs(20)).await;
+        let calls = *lock(&calls);
+        assert!(calls > 10, "{calls} calls");
         Ok(())
     });
 }
