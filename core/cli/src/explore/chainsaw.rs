@@ -1,10 +1,11 @@
 //! Recognizes the tests of Chainsaw, whose numbered files would be misread as kuttl's steps.
 
 use super::{
-    document::{self, Problems, entries},
+    document::{self, Field, Problems, entries},
     object::group_of,
     steps::is_manifest,
 };
+use serde_json::Value;
 use std::{fs, path::Path};
 
 pub(super) const GROUP: &str = "chainsaw.kyverno.io";
@@ -28,6 +29,27 @@ pub(super) fn find_below(folder: &Path) -> Option<String> {
 /// Returns the file and line of the first object of Chainsaw directly in `folder`.
 pub(super) fn find_in(folder: &Path) -> Option<String> {
     find(folder, 0)
+}
+
+/// Refuses the expressions in an expected object, which would be compared as text. Chainsaw also
+/// runs folders of numbered files, where nothing else gives it away.
+pub(super) fn refuse_expressions(field: &Field<'_>) {
+    match field.value {
+        Value::String(text) if text.starts_with("($") && text.ends_with(')') => {
+            field.refuse(REFUSAL);
+        }
+        Value::Array(_) => field.items().iter().for_each(refuse_expressions),
+        Value::Object(fields) => {
+            for key in fields.keys() {
+                if key.starts_with(['(', '~']) {
+                    field.get(key).refuse(REFUSAL);
+                } else {
+                    refuse_expressions(&field.get(key));
+                }
+            }
+        }
+        _ => {}
+    }
 }
 
 fn find(folder: &Path, depth: usize) -> Option<String> {

@@ -9,6 +9,7 @@ use std::{
     env, fmt,
     os::unix::fs::PermissionsExt,
     path::{self, Path, PathBuf},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -31,6 +32,14 @@ pub(super) struct Command {
     pub(super) timeout: Option<Duration>,
     pub(super) ignores_failure: bool,
     pub(super) is_quiet: bool,
+    /// Its effect in the first undisturbed run.
+    pub(super) usual_effect: Arc<Mutex<Option<Effect>>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Effect {
+    pub(super) has_failed: bool,
+    pub(super) writes: usize,
 }
 
 /// The working directory and the variables of commands.
@@ -117,6 +126,7 @@ impl Context {
             timeout: limit,
             ignores_failure: item.get("ignoreFailure").flag(),
             is_quiet: item.get("skipLogOutput").flag(),
+            usual_effect: Arc::default(),
         })
     }
 

@@ -165,6 +165,25 @@ fn folder_with_an_object_of_chainsaw_is_refused_with_file_and_line() {
 }
 
 #[test]
+fn expression_of_chainsaw_is_refused_where_an_object_is_expected() {
+    for fields in [
+        "(replicas > `0`): true",
+        "~.(items): {}",
+        "list: [{ name: ($name) }]",
+    ] {
+        let object = format!(
+            "apiVersion: example.com/v1\nkind: Site\nmetadata: {{ name: a }}\nspec:\n  {fields}"
+        );
+        for file in ["00-assert.yaml", "00-errors.yaml"] {
+            let error = read(&[(file, &object)], "-- op").err().unwrap();
+            let is_placed = error.starts_with(&format!("{file}:5: "));
+            assert!(is_placed && error.contains("Chainsaw"), "{error}");
+        }
+        assert!(read(&[("00-apply.yaml", &object)], "-- op").is_ok());
+    }
+}
+
+#[test]
 fn command_gets_the_namespace_unless_it_names_one() {
     let step = format!(
         "{STEP}commands:

@@ -87,6 +87,31 @@ impl<'a> Operator<'a> {
         Err(Obstacle::Lasting(fault.to_owned()))
     }
 
+    /// Returns whether the program has changed anything but its Lease and its Events.
+    pub(super) fn has_written(&self) -> bool {
+        self.cluster.requests().iter().any(|request| {
+            request.actor.starts_with(PROCESS_NAME)
+                && !["get", "list", "watch"].contains(&&*request.verb)
+                && !["leases", "events"].contains(&&*request.resource)
+                && request.error.is_none()
+        })
+    }
+
+    /// Fails for a program that has only logged errors, such as one that waits for a missing kind.
+    /// One that is idle without an error may have nothing to do, as a new project's manager has.
+    pub(super) fn check_idleness(&self) -> Result<(), String> {
+        let log = self.cluster.log();
+        match log
+            .iter()
+            .rfind(|line| line.to_lowercase().contains("error"))
+        {
+            Some(line) if !self.has_written() => Err(format!(
+                "the manager has written nothing for the samples, and has logged an error:\n  {line}"
+            )),
+            _ => Ok(()),
+        }
+    }
+
     fn count_requests(&self, process: &str) -> usize {
         let requests = self.cluster.requests();
         requests.iter().filter(|it| it.actor == process).count()

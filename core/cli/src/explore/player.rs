@@ -61,14 +61,25 @@ pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &P
     for (index, step) in scenario.steps.iter().enumerate() {
         // The search itself waits after the last step.
         if settings.settles && index > 0 {
-            match program.mode {
-                Mode::Virtual => cluster.settle().await?,
-                Mode::Real { .. } => cluster.settle_for(program.patience / 4).await?,
-            }
+            settle(cluster, program).await?;
         }
         player.run_step(step).await?;
     }
-    player.reach(Goal::OperatorStarted).await
+    player.reach(Goal::OperatorStarted).await?;
+
+    // No assertion would show that a project's manager has never begun to work.
+    if scenario.project.is_some() && !cluster.is_disturbed() && !player.operator.has_written() {
+        settle(cluster, program).await?;
+        player.operator.check_idleness()?;
+    }
+    Ok(())
+}
+
+async fn settle(cluster: &TestCluster, program: &Program) -> Result {
+    match program.mode {
+        Mode::Virtual => cluster.settle().await,
+        Mode::Real { .. } => cluster.settle_for(program.patience / 4).await,
+    }
 }
 
 /// Something that is attempted until it succeeds.

@@ -2,9 +2,10 @@
 
 use super::{
     api::{Attempt, Obstacle},
-    command::Command,
+    command::{Command, Effect},
     program::{Isolation, as_subprocess},
 };
+use luthier_env::lock;
 use luthier_testing::{CommandOutcome, CommandRunner, PodOptions, TestCluster};
 use std::time::Duration;
 
@@ -36,21 +37,28 @@ impl<'a> Shell<'a> {
 
     /// Runs a command of a TestStep or a TestSuite.
     ///
-    /// In a disturbed run it may fail only because the operator is late. It is then repeated if it
-    /// has written nothing. Otherwise neither a repetition nor a finding is sound, so the run ends.
+    /// A disturbed run goes on only if the command has its usual effect. One that fails without a
+    /// write is repeated, since the operator may be late. Otherwise the run ends without a verdict.
     pub(super) async fn act(&mut self, command: &Command, timeout: Option<Duration>) -> Attempt {
         let limit = command.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT);
         let outcome = self.run(command, limit).await?;
-        let failure = failure(command, &outcome, limit).filter(|_| !command.ignores_failure);
+        let failure = failure(command, &outcome, limit);
+        let effect = Effect {
+            has_failed: failure.is_some(),
+            writes: outcome.writes,
+        };
+        let failure = failure.filter(|_| !command.ignores_failure);
         if !self.cluster.is_disturbed() {
+            lock(&command.usual_effect).get_or_insert(effect);
             return failure.map_or(Ok(()), |why| Err(Obstacle::Lasting(why)));
         }
 
+        let is_usual = *lock(&command.usual_effect) == Some(effect);
         let fault = match failure {
-            Some(why) if !outcome.has_written => return Err(Obstacle::Passing(why)),
+            Some(why) if effect.writes == 0 => return Err(Obstacle::Passing(why)),
             Some(_) => "failed after a write, and so cannot be repeated",
-            None if outcome.has_met_server_error => "went on after a write had failed",
-            None => return Ok(()),
+            None if is_usual => return Ok(()),
+            None => "had another effect than in the undisturbed run",
         };
         let reason = format!("the command at {} {fault}", command.place);
         self.cluster.abandon_disturbed_run(&reason);

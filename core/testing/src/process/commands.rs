@@ -49,18 +49,15 @@ pub struct CommandOutcome {
     pub status: Option<ExitStatus>,
     /// The last lines of its output.
     pub output: Vec<String>,
-    /// Whether the API has accepted a request that may have changed something.
-    pub has_written: bool,
-    /// Whether such a request has failed with a status of 500 or more.
-    pub has_met_server_error: bool,
+    /// The number of its writes that the API has accepted.
+    pub writes: usize,
 }
 
 /// The requests of one program.
 #[derive(Default)]
 struct Requests {
     unanswered: usize,
-    has_written: bool,
-    has_met_server_error: bool,
+    writes: usize,
 }
 
 /// A request that counts as unanswered until this is dropped.
@@ -114,8 +111,7 @@ impl CommandRunner {
         Ok(CommandOutcome {
             status: status.transpose()?,
             output: host.output.into(),
-            has_written: requests.has_written,
-            has_met_server_error: requests.has_met_server_error,
+            writes: requests.writes,
         })
     }
 }
@@ -164,10 +160,8 @@ fn observed(client: Client, requests: Arc<watch::Sender<Requests>>) -> Client {
             let response = client.send(request).await?;
 
             let status = response.status();
-            if is_write && status.is_server_error() {
-                requests.send_modify(|it| it.has_met_server_error = true);
-            } else if is_write && !status.is_client_error() {
-                requests.send_modify(|it| it.has_written = true);
+            if is_write && !status.is_client_error() && !status.is_server_error() {
+                requests.send_modify(|it| it.writes += 1);
             }
             Ok::<_, kube::Error>(response)
         }

@@ -217,6 +217,11 @@ while True:
     step("kubectl get configmap page");
     assert_has(&checkout.run(0, line), "findings: 0");
 
+    for hidden in [" || true", "\n  ignoreFailure: true"] {
+        step(&format!("kubectl label configmap page a=b{hidden}"));
+        assert_has(&checkout.run(2, line), "had another effect");
+    }
+
     step("kubectl create configmap mine && kubectl get configmap page");
     assert_has(&checkout.run(2, line), "00-run.yaml:4 failed after a write");
 }

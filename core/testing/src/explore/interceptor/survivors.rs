@@ -45,6 +45,8 @@ impl Interceptor {
         }
         self.hit(index, target.subject());
 
+        let children = children.into_iter().map(|it| (self.last_written(&it), it));
+        let children = Vec::from_iter(children);
         let this = self.clone();
         self.spawn_detour(async move {
             this.sleep(QUIET_TIME).await;
@@ -54,8 +56,8 @@ impl Interceptor {
         Ok(())
     }
 
-    /// Returns the address and the state of each object that a process has given the owner `uid`.
-    async fn children_of(&self, uid: &str) -> Result<Vec<(Target, Value)>> {
+    /// Returns the address of each object that a process has given the owner `uid`.
+    async fn children_of(&self, uid: &str) -> Result<Vec<Target>> {
         let targets = {
             let written = &self.state().observed.written;
             Vec::from_iter(written.of_processes().map(|child| child.target.clone()))
@@ -63,16 +65,28 @@ impl Interceptor {
         let is_child = |it: &Value| owner_uids(it).any(|of| of == uid) && !is_terminating(it);
         let mut children = vec![];
         for target in targets {
-            let state = self.stored(&target).await?.filter(is_child);
-            children.extend(state.map(|state| (target, state)));
+            if self.stored(&target).await?.is_some_and(|it| is_child(&it)) {
+                children.push(target);
+            }
         }
         Ok(children)
     }
 
-    async fn judge_orphans(&self, owner: &str, children: &[(Target, Value)]) -> Result<Verdict> {
-        for (target, before) in children {
-            let now = self.stored(target).await?.unwrap_or_default();
-            if uid_of(&now) == uid_of(before) && owner_uids(&now).all(|uid| uid != owner) {
+    /// Returns the response to the latest write of an object.
+    fn last_written(&self, target: &Target) -> Value {
+        let objects = &self.state().observed.written.objects;
+        let object = objects.get(&target.subject());
+        object.map_or(Value::Null, |it| it.latest.clone())
+    }
+
+    /// A child is lost only by a write that restores its reference. Any other deletion may be meant.
+    /// `children` have their last writes from before the orphaning.
+    async fn judge_orphans(&self, owner: &str, children: &[(Value, Target)]) -> Result<Verdict> {
+        let is_owned = |object: &Value| owner_uids(object).any(|uid| uid == owner);
+        for (before, target) in children {
+            let stored = self.stored(target).await?.unwrap_or_default();
+            let written = self.last_written(target);
+            if !is_owned(&stored) && (written == *before || !is_owned(&written)) {
                 continue;
             }
             let message = format!(

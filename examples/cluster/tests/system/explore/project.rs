@@ -143,3 +143,17 @@ fn manager_in_real_time_without_namespaces_has_its_files_and_serves_its_webhook(
 
     assert_has(&output, "denied the request: from system");
 }
+
+#[test]
+fn manager_that_writes_nothing_is_not_searched_if_it_logs_an_error() {
+    let checkout = project("shop");
+    let (start, _) = MANAGER.split_once("while True:").unwrap();
+    let line = "luthier explore . --nodes 0 --test create --max-runs 0 -- bin/manager";
+
+    checkout.file("bin/manager", start);
+    checkout.run(0, line);
+
+    let stuck = format!("{start}print('ERROR no matches for kind Route', flush=True)");
+    checkout.file("bin/manager", &stuck);
+    assert_has(&checkout.run(2, line), "written nothing for the samples");
+}

@@ -3,7 +3,7 @@
 use k8s_openapi::{api::core::v1::ConfigMap, apimachinery::pkg::apis::meta::v1::Condition};
 use kube::{
     Api, CustomResource,
-    api::{Patch, PatchParams},
+    api::{DeleteParams, Patch, PatchParams},
 };
 use luthier::{
     core::Next,
@@ -52,10 +52,18 @@ async fn reconcile(shop: Arc<Shop>, writer: Writer, is_careful: bool) -> Reconci
 }
 
 fn explorer(cluster: Builder, is_careful: bool) -> Explorer {
+    explorer_of(cluster, move |shop, writer| {
+        reconcile(shop, writer, is_careful)
+    })
+}
+
+fn explorer_of<F: Future<Output = ReconcileResult> + Send + 'static>(
+    cluster: Builder,
+    function: impl Fn(Arc<Shop>, Writer) -> F + Copy + Send + Sync + 'static,
+) -> Explorer {
     let explorer = cluster.explore(async move |c| {
         c.install::<Shop>().await?;
         c.process_with_env("op", Identity::admin(), move |env, client| {
-            let function = move |shop, writer| reconcile(shop, writer, is_careful);
             Operator::new(env, client)
                 .with_loop(move |parts| {
                     Controller::new("shops", parts, &parts.informers.all(), function)
@@ -90,6 +98,29 @@ fn writes_without_a_version_lose_an_orphan_and_a_condition() {
         "foreign-shop-condition-erased",
     ];
     assert_eq!(names, expected, "{report}");
+}
+
+#[test]
+fn child_that_the_controller_means_to_delete_is_no_lost_orphan() {
+    async fn replace_draft(shop: Arc<Shop>, writer: Writer) -> ReconcileResult {
+        if shop.status.is_none() {
+            let draft = json!({ "metadata": { "name": "draft" } });
+            writer.apply_owned::<ConfigMap>(&*shop, draft).await?;
+            for text in ["one", "two"] {
+                let page = json!({ "data": { "text": text } });
+                let _ = writer.apply_owned::<ConfigMap>(&*shop, page).await;
+            }
+            let maps = Api::<ConfigMap>::default_namespaced(writer.client());
+            maps.delete("draft", &DeleteParams::default()).await?;
+            writer.apply_status(&*shop, ShopStatus::default()).await?;
+        }
+        Ok(Next::Done)
+    }
+
+    let explorer = explorer_of(TestCluster::builder(), replace_draft);
+    let report = explorer.with_disturbances([KINDS[0]]).run();
+
+    assert!(report.coverage().iter().any(|kind| kind.effective > 0));
 }
 
 #[test]
