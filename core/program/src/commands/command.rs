@@ -177,11 +177,18 @@ pub(super) fn read_token(path: &Path) -> Result<String> {
 
 /// Runs `work` on a new async runtime.
 pub(super) fn block_on<T>(work: impl AsyncFnOnce(&Env) -> Result<T>) -> Result<T> {
+    let mut result = None;
+    run(Box::pin(async { result = Some(work(&Env::real()).await) }))?;
+    result.expect("the work should have ended")
+}
+
+/// It is not generic, so that a user's program compiles no runtime for each command.
+fn run(work: futures::future::LocalBoxFuture<'_, ()>) -> Result {
     let runtime = tokio::runtime::Runtime::new()?;
-    let result = runtime.block_on(async { work(&Env::real()).await });
+    runtime.block_on(work);
     // After `exec`, a thread may still wait for standard input.
     runtime.shutdown_background();
-    result
+    Ok(())
 }
 
 /// Parses the value of a flag such as `--timeout 1m30s`.
