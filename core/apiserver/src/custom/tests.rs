@@ -78,6 +78,24 @@ fn fault_under_an_empty_key_is_not_reported_at_its_map() {
 }
 
 #[test]
+fn list_passes_as_a_string_only_under_a_known_format() {
+    for (format, passes) in [
+        ("byte", true),
+        ("date-time", true),
+        ("odd", false),
+        ("", false),
+    ] {
+        let field = format!(r#"{{"type":"string","format":"{format}","maxLength":1}}"#);
+        let kind = kind(&format!(
+            r#"{{"type":"object","properties":{{"b":{field}}}}}"#
+        ));
+        let (kept, _, errors) = read(&kind, r#"{"b":[1,2]}"#);
+        assert_eq!(errors.is_empty(), passes, "{format}: {errors:?}");
+        assert_eq!(kept, r#"{"b":[1,2]}"#);
+    }
+}
+
+#[test]
 fn schema_violations_have_kubernetes_messages() {
     let kind = kind(
         r#"{"type":"object","properties":{"spec":{"type":"object","required":["r"],"properties":{"r":{},

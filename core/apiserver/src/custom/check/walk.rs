@@ -136,6 +136,8 @@ impl Walk<'_> {
             | ("integer,string", "integer" | "string")
             | ("", "null" | "string" | "array") => true,
             ("", _) => format.is_empty(),
+            // Go also decodes bytes from a list. Kubernetes allows one under any format that it knows.
+            ("string", "array") => check.limits.iter().any(|it| it.string_format.is_some()),
             _ => found == "null" && check.nullable,
         };
         match found {
