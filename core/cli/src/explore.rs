@@ -163,7 +163,31 @@ impl Command {
         if let Some(command) = scenarios.iter().flat_map(Scenario::commands).next() {
             program::check_shell().context(format!("{}: a command needs bash", command.place))?;
         }
+        let scenarios = self.without_refused_samples(scenarios, &program)?;
         Ok((scenarios, program))
+    }
+
+    /// Tries the samples of a project once, since many projects keep some that are not valid.
+    fn without_refused_samples(
+        &self,
+        mut scenarios: Vec<Scenario>,
+        program: &Program,
+    ) -> Outcome<Vec<Scenario>> {
+        let Some(first) = scenarios.first().filter(|it| it.project.is_some()) else {
+            return Ok(scenarios);
+        };
+        let (scenario, operator) = (first.clone(), program.clone());
+        let trial =
+            async move |cluster| player::refused_samples(&cluster, &scenario, &operator).await;
+        // The search reports any other failure, with its likely causes.
+        let refused = self
+            .cluster(first, program)
+            .try_run(self.flags.seed, trial)
+            .unwrap_or_default();
+        for scenario in &mut scenarios {
+            project::leave_out(scenario, &refused)?;
+        }
+        Ok(scenarios)
     }
 
     /// Searches one scenario, and prints its report.

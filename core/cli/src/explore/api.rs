@@ -32,6 +32,11 @@ pub(super) enum Obstacle {
 pub(super) type Attempt<T = ()> = Result<T, Obstacle>;
 
 impl Obstacle {
+    pub(super) fn into_reason(self) -> String {
+        let (Self::Passing(why) | Self::Lasting(why)) = self;
+        why
+    }
+
     /// Puts the file, the line and the name of `object` before the reason.
     pub(super) fn about(mut self, object: &Object) -> Self {
         let (Self::Passing(why) | Self::Lasting(why)) = &mut self;

@@ -32,6 +32,7 @@ pub(super) fn write(scenarios: &[Scenario], folder: &Path) -> Outcome {
     let settings = json!({
         "install": [relative(&installation.canonicalize()?, &folder.canonicalize()?)],
         "settle": true,
+        "replaceAll": true,
         "disturbanceSet": "v2",
     });
     write_documents(&folder.join(FILE_NAMES[0]), [&settings])?;

@@ -6,7 +6,7 @@ use super::{
     program::Program,
     scenario::Scenario,
     settings::Overrides,
-    workload::account_of,
+    workload::{Workload, account_of},
 };
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secret};
 use kube::{ResourceExt, api::ListParams};
@@ -37,16 +37,17 @@ impl Launch {
         cluster: &TestCluster,
         api: &mut Api,
         scenario: &Scenario,
-        deployment: Option<&Object>,
+        overrides: &Overrides,
+        deployment: Option<(&Object, &Workload)>,
     ) -> Attempt<Self> {
-        let overrides = &scenario.settings.operator;
+        let namespace = scenario.settings.namespace();
         let mut launch = Self {
-            identity: identity(api, scenario, deployment).await?,
+            identity: identity(api, namespace, overrides, deployment.map(|(it, _)| it)).await?,
             args: vec![],
             env: overrides.env.clone(),
             pod: PodOptions::default(),
         };
-        if let Some((deployment, workload)) = deployment.zip(scenario.workload.as_ref()) {
+        if let Some((deployment, workload)) = deployment {
             let has_controllers = scenario.settings.nodes != Some(0);
             let pod = pod_of(cluster, api, deployment, has_controllers).await?;
             let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
@@ -125,12 +126,12 @@ fn variable(name: &str, value: &str) -> EnvVar {
 
 async fn identity(
     api: &mut Api,
-    scenario: &Scenario,
+    namespace: &str,
+    overrides: &Overrides,
     deployment: Option<&Object>,
 ) -> Attempt<Identity> {
-    let settings = &scenario.settings;
-    let namespace = deployment.map_or(settings.namespace(), |it| it.namespace_or(""));
-    let (namespace, name) = match (&settings.operator.account, deployment) {
+    let namespace = deployment.map_or(namespace, |it| it.namespace_or(""));
+    let (namespace, name) = match (&overrides.account, deployment) {
         (Some(account), _) => (
             account.namespace.as_deref().unwrap_or(namespace),
             &*account.name,

@@ -6,6 +6,8 @@ use super::{
     object::Object,
     program::Program,
     scenario::Scenario,
+    settings::Overrides,
+    workload::Workload,
 };
 use luthier_testing::{Process, TestCluster};
 use serde_json::Value;
@@ -25,6 +27,9 @@ pub(super) struct Operator<'a> {
     cluster: &'a TestCluster,
     scenario: &'a Scenario,
     program: &'a Program,
+    name: String,
+    workload: Option<&'a Workload>,
+    overrides: Overrides,
     state: State,
     /// The number of processes so far, each of which needs a name of its own.
     processes: usize,
@@ -46,8 +51,24 @@ impl<'a> Operator<'a> {
             cluster,
             scenario,
             program,
+            name: PROCESS_NAME.to_owned(),
+            workload: scenario.workload.as_ref(),
+            overrides: scenario.settings.operator.clone(),
             state: State::Stopped { reason },
             processes: 0,
+        }
+    }
+
+    /// Returns the program in another container, which keeps its own account and arguments.
+    pub(super) fn companion(&self, workload: &'a Workload) -> Self {
+        Self {
+            name: format!("{PROCESS_NAME}.{}", workload.reference.name()),
+            workload: Some(workload),
+            overrides: Overrides {
+                env: self.overrides.env.clone(),
+                ..Overrides::default()
+            },
+            ..Self::new(self.cluster, self.scenario, self.program)
         }
     }
 
@@ -137,12 +158,14 @@ impl<'a> Operator<'a> {
         if matches!(&self.state, State::Running { template, .. } if template == wanted) {
             return Ok(());
         }
-        let launch = Launch::prepare(self.cluster, api, self.scenario, deployment.as_ref()).await?;
+        let container = deployment.as_ref().zip(self.workload);
+        let launch =
+            Launch::prepare(self.cluster, api, self.scenario, &self.overrides, container).await?;
 
         self.processes += 1;
         let name = match self.processes {
-            1 => PROCESS_NAME.to_owned(),
-            number => format!("{PROCESS_NAME}-{number}"),
+            1 => self.name.clone(),
+            number => format!("{}-{number}", self.name),
         };
         let process = launch.start(self.cluster, &name, self.program);
         process.restart_on_exit();
@@ -153,7 +176,7 @@ impl<'a> Operator<'a> {
 
     /// Returns the Deployment as it is stored, unless the scenario has none.
     async fn deployment(&self, api: &mut Api) -> Attempt<Option<Object>> {
-        let Some(workload) = &self.scenario.workload else {
+        let Some(workload) = self.workload else {
             return Ok(None);
         };
         let deployment = api.get(&workload.reference).await?;

@@ -29,38 +29,10 @@ const IMAGE_UID: u32 = 65532;
 
 /// Runs `scenario` in `cluster`, with `program` as its operator.
 pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &Program) -> Result {
-    let settings = &scenario.settings;
-    cluster.refuse_outside_hosts();
-    cluster.image("*").user(IMAGE_UID);
-    for script in &settings.images {
-        crate::test_server::script_image(cluster, script);
-    }
-    for (address, host) in &settings.hosts {
-        host.serve(cluster, address, &scenario.unanswered);
-    }
-
-    let mut player = Player {
-        cluster,
-        scenario,
-        api: Api::new(cluster.client(), settings.namespace()),
-        operator: Operator::new(cluster, scenario, program),
-        shell: Shell::new(cluster, program.isolation),
-        timeout: None,
-        has_failed_command: false,
-    };
-    player.install().await?;
-    for command in &settings.commands {
-        player.reach(Goal::Ran(command)).await?;
-    }
-
-    // Many operators end at once without their definitions, which the first step may hold.
-    let mut first_objects = scenario.steps.iter().take(1).flat_map(|step| &step.apply);
-    if !first_objects.any(Object::is_definition) {
-        player.reach(Goal::OperatorUpdated).await?;
-    }
+    let mut player = Player::start(cluster, scenario, program).await?;
     for (index, step) in scenario.steps.iter().enumerate() {
         // The search itself waits after the last step.
-        if settings.settles && index > 0 {
+        if scenario.settings.settles && index > 0 {
             settle(cluster, program).await?;
         }
         player.run_step(step).await?;
@@ -73,6 +45,23 @@ pub(super) async fn play(cluster: &TestCluster, scenario: &Scenario, program: &P
         player.operator.check_idleness()?;
     }
     Ok(())
+}
+
+/// Applies the samples of a project, and returns those that the API refuses, each with the reason.
+pub(super) async fn refused_samples(
+    cluster: &TestCluster,
+    scenario: &Scenario,
+    program: &Program,
+) -> Result<Vec<(Object, String)>> {
+    let mut player = Player::start(cluster, scenario, program).await?;
+    let mut refused = vec![];
+    for sample in scenario.steps.iter().flat_map(|step| &step.apply) {
+        if let Err(obstacle) = player.pursue(Goal::Written(sample)).await? {
+            player.check_restarts().map_err(Obstacle::into_reason)?;
+            refused.push((sample.clone(), obstacle.into_reason()));
+        }
+    }
+    Ok(refused)
 }
 
 async fn settle(cluster: &TestCluster, program: &Program) -> Result {
@@ -130,6 +119,7 @@ struct Player<'a> {
     scenario: &'a Scenario,
     api: Api,
     operator: Operator<'a>,
+    companions: Vec<Operator<'a>>,
     shell: Shell<'a>,
     /// The timeout that the user gave the current step.
     timeout: Option<Duration>,
@@ -137,7 +127,48 @@ struct Player<'a> {
     has_failed_command: bool,
 }
 
-impl Player<'_> {
+impl<'a> Player<'a> {
+    /// Prepares the cluster, and does all that precedes the first step.
+    async fn start(
+        cluster: &'a TestCluster,
+        scenario: &'a Scenario,
+        program: &'a Program,
+    ) -> Result<Self> {
+        let settings = &scenario.settings;
+        cluster.refuse_outside_hosts();
+        cluster.image("*").user(IMAGE_UID);
+        for script in &settings.images {
+            crate::test_server::script_image(cluster, script);
+        }
+        for (address, host) in &settings.hosts {
+            host.serve(cluster, address, &scenario.unanswered);
+        }
+
+        let operator = Operator::new(cluster, scenario, program);
+        let companions = scenario.companions.iter().map(|it| operator.companion(it));
+        let mut player = Self {
+            cluster,
+            scenario,
+            api: Api::new(cluster.client(), settings.namespace()),
+            companions: companions.collect(),
+            operator,
+            shell: Shell::new(cluster, program.isolation),
+            timeout: None,
+            has_failed_command: false,
+        };
+        player.install().await?;
+        for command in &settings.commands {
+            player.reach(Goal::Ran(command)).await?;
+        }
+
+        // Many operators end at once without their definitions, which the first step may hold.
+        let mut first_objects = scenario.steps.iter().take(1).flat_map(|step| &step.apply);
+        if !first_objects.any(Object::is_definition) {
+            player.reach(Goal::OperatorUpdated).await?;
+        }
+        Ok(player)
+    }
+
     async fn install(&mut self) -> Result {
         let scenario = self.scenario;
         // Install manifests often leave their namespace to `helm --create-namespace` or a README.
@@ -234,6 +265,11 @@ impl Player<'_> {
     }
 
     async fn reach(&mut self, goal: Goal<'_>) -> Result {
+        Ok(self.pursue(goal).await?.map_err(Obstacle::into_reason)?)
+    }
+
+    /// Attempts `goal` until it succeeds or meets a lasting obstacle. Fails after a timeout.
+    async fn pursue(&mut self, goal: Goal<'_>) -> Result<Attempt> {
         // The first attempt has no timeout, since the search may hold a write back for long.
         let mut outcome = self.attempt(goal).await;
         if let Err(Obstacle::Passing(_)) = outcome {
@@ -264,16 +300,23 @@ impl Player<'_> {
             };
             cluster.eventually(&goal.description(), is_decided).await?;
         }
-        outcome.map_err(|(Obstacle::Passing(why) | Obstacle::Lasting(why))| why.into())
+        Ok(outcome)
     }
 
     async fn retry(&mut self, goal: Goal<'_>) -> Attempt {
         // The goal may need the operator's webhook, or a definition that the operator installs.
-        if !self.operator.is_running() {
-            self.operator.update(&mut self.api).await?;
+        for operator in self.companions.iter_mut().chain([&mut self.operator]) {
+            if !operator.is_running() {
+                operator.update(&mut self.api).await?;
+            }
         }
-        self.operator.check_restarts()?;
+        self.check_restarts()?;
         self.attempt(goal).await
+    }
+
+    fn check_restarts(&self) -> Attempt {
+        let mut operators = self.companions.iter().chain([&self.operator]);
+        operators.try_for_each(Operator::check_restarts)
     }
 
     async fn attempt(&mut self, goal: Goal<'_>) -> Attempt {
@@ -310,7 +353,12 @@ impl Player<'_> {
                 }
                 Ok(())
             }
-            Goal::OperatorUpdated => self.operator.update(api).await,
+            Goal::OperatorUpdated => {
+                for companion in &mut self.companions {
+                    companion.update(api).await?;
+                }
+                self.operator.update(api).await
+            }
             Goal::OperatorStarted if self.operator.has_started() => Ok(()),
             Goal::OperatorStarted => Err(Obstacle::Passing("all steps are done".to_owned())),
         }

@@ -6,10 +6,11 @@
 use super::{
     document::{self, Problems},
     object::Object,
-    scenario::Installation,
+    scenario::{Installation, Scenario},
     settings::{Settings, Source},
     steps::Step,
 };
+use crate::Outcome;
 use luthier_testing::{DisturbanceSet, Manifests, smallest_value};
 use serde_json::{Value, json};
 use std::{
@@ -90,6 +91,7 @@ impl Project {
         let mut settings = Settings::default();
         settings.install.push(source);
         settings.settles = true;
+        settings.replaces_all = true;
         settings.disturbance_set = Some(DisturbanceSet::V2);
         settings.add_folder(&self.folder, problems);
         settings
@@ -123,25 +125,24 @@ impl Project {
 
         let mut apply = missing_namespaces(&self.samples, &installed);
         let mut delete = vec![];
-        let mut seen = BTreeSet::new();
+        let mut left_out = BTreeSet::new();
         for sample in &self.samples {
-            let identity = [
-                sample.group(),
-                sample.kind(),
-                sample.namespace_or(namespace),
-                sample.name(),
-            ];
-            if !sample.name().is_empty() && !seen.insert(identity) {
-                let version = sample.api_version();
-                notes.push(format!("a second {sample}, in {version}, is left out"));
+            if !is_chosen(sample, &self.samples, &definitions, namespace) {
+                left_out.insert(sample.api_version());
                 continue;
             }
             let mut sample = sample.clone();
-            if let Some(definition) = definitions.iter().find(|it| it.defines(&sample)) {
-                notes.extend(fill_spec(&mut sample, definition));
+            if let Some(version) = version_of(&sample, &definitions) {
+                notes.extend(prepare(&mut sample, version));
                 delete.push(reference_to(&sample));
             }
             apply.push(sample);
+        }
+        if !left_out.is_empty() {
+            let versions = Vec::from_iter(left_out).join(", ");
+            notes.push(format!(
+                "samples that repeat an object are left out, in {versions}"
+            ));
         }
         if delete.is_empty() {
             let place = self.folder.join(SAMPLES);
@@ -166,6 +167,32 @@ impl Project {
         }
         (steps, notes)
     }
+}
+
+/// Takes the samples that the API has refused out of a derived scenario, and notes them.
+///
+/// # Errors
+/// Fails if no sample of the project's own kinds is left.
+pub(super) fn leave_out(scenario: &mut Scenario, refused: &[(Object, String)]) -> Outcome {
+    let is_kept = |object: &Object| {
+        let is_same = |other: &Object| reference_to(other).value == reference_to(object).value;
+        !refused.iter().any(|(sample, _)| is_same(sample))
+    };
+    for step in &mut scenario.steps {
+        step.apply.retain(is_kept);
+        step.delete.retain(is_kept);
+    }
+    let reasons = refused.iter().map(|(_, why)| why);
+
+    let installed = || scenario.install.iter().flat_map(|it| &it.objects);
+    let mut samples = scenario.steps.iter().flat_map(|step| &step.apply);
+    if !samples.any(|sample| installed().any(|it| it.defines(sample))) {
+        let reasons = String::from_iter(reasons.map(|why| format!("{why}\n")));
+        return Err(format!("the API refuses all samples:\n{reasons}{ADVICE}").into());
+    }
+    let notes = reasons.map(|why| format!("a refused sample is not tested: {why}"));
+    scenario.notes.extend(notes);
+    Ok(())
 }
 
 fn read_samples(folder: &Path, problems: &Problems) -> Vec<Object> {
@@ -202,12 +229,35 @@ fn missing_namespaces(samples: &[Object], installed: &[&Object]) -> Vec<Object> 
     names.into_iter().map(namespace).collect()
 }
 
-/// Gives a sample without a spec the fields that its schema requires. Returns a note if there are
-/// any, since their values are made up.
-fn fill_spec(sample: &mut Object, definition: &Object) -> Option<String> {
-    let version = sample.api_version().rsplit('/').next();
+/// Returns the entry of a custom sample's version in its definition.
+fn version_of<'a>(sample: &Object, definitions: &[&'a Object]) -> Option<&'a Value> {
+    let definition = definitions.iter().find(|it| it.defines(sample))?;
+    let name = sample.api_version().rsplit('/').next();
     let mut versions = definition.list("/spec/versions").iter();
-    let version = versions.find(|it| it["name"].as_str() == version)?;
+    versions.find(|it| it["name"].as_str() == name)
+}
+
+/// Of the samples of one object, that in the stored version is chosen, or else the first served one.
+fn is_chosen(sample: &Object, all: &[Object], definitions: &[&Object], namespace: &str) -> bool {
+    let is_same_object = |other: &&Object| {
+        (other.group(), other.kind(), other.name())
+            == (sample.group(), sample.kind(), sample.name())
+            && other.namespace_or(namespace) == sample.namespace_or(namespace)
+    };
+    let rank = |other: &&Object| {
+        let version = version_of(other, definitions).unwrap_or(&Value::Null);
+        (version["served"] != true, version["storage"] != true)
+    };
+    let best = all.iter().filter(is_same_object).min_by_key(rank);
+    sample.name().is_empty() || best.is_some_and(|best| std::ptr::eq(best, sample))
+}
+
+/// Drops a status that a creation would ignore, and gives a sample without a spec the fields that
+/// its schema requires. Returns a note if there are any, since their values are made up.
+fn prepare(sample: &mut Object, version: &Value) -> Option<String> {
+    if version["subresources"]["status"].is_object() {
+        sample.value.as_object_mut()?.remove("status");
+    }
     let schema = version.pointer("/schema/openAPIV3Schema/properties/spec")?;
     if !sample.value["spec"].is_null() || schema["type"] != "object" {
         return None;

@@ -86,7 +86,7 @@ fn samples_are_created_once_and_only_the_custom_ones_are_deleted() {
         create.notes,
         [
             r#"Site empty has no spec, and gets {"size":2}"#,
-            "a second Site empty, in example.com/v2, is left out",
+            "samples that repeat an object are left out, in example.com/v2",
         ]
     );
 }
@@ -115,6 +115,61 @@ fn written_scenarios_read_as_the_derived_ones_and_overwrite_nothing() {
     }
     let again = export::write(&derived, &folder).unwrap_err();
     assert!(again.to_string().contains("is not empty"), "{again}");
+}
+
+#[test]
+fn sample_in_the_stored_version_is_chosen_and_loses_its_status() {
+    let versions = "versions:
+  - { name: v0, served: false }
+  - { name: v2, served: true }
+  - { name: v3, served: true, storage: true, subresources: { status: {} } }";
+    let definition = DEFINITION.replace("versions:", versions);
+    let chosen = |versions: &[&str]| {
+        let samples = String::from_iter(versions.iter().map(|version| {
+            format!("---\n{{ apiVersion: example.com/{version}, kind: Site, metadata: {{ name: a }}, status: {{ n: 1 }} }}\n")
+        }));
+        let files = [
+            ("config/default/crd.yaml", &*definition),
+            ("config/samples/all.yaml", &samples),
+        ];
+        let [sample] = &with(&files).unwrap()[0].steps[0].apply[..] else {
+            panic!("expected one sample");
+        };
+        (sample.api_version().to_owned(), sample.has_only_status())
+    };
+
+    assert_eq!(
+        chosen(&["v0", "v2", "v3"]),
+        ("example.com/v3".into(), false)
+    );
+    assert_eq!(chosen(&["v0", "v2"]), ("example.com/v2".into(), true));
+}
+
+#[test]
+fn program_also_replaces_the_containers_with_its_image_and_command() {
+    let other = |name: &str, command: &str| {
+        format!(
+            "---\n{{ apiVersion: apps/v1, kind: Deployment, metadata: {{ name: {name} }},
+              spec: {{ template: {{ spec: {{ containers: [{{ name: c, command: [{command}] }}] }} }} }} }}\n"
+        )
+    };
+    let others = other("hooks", "") + &other("agent", "/agent");
+    let companions = |settings: &str| {
+        let files = [
+            ("config/default/others.yaml", &*others),
+            ("luthier.yaml", settings),
+        ];
+        let scenario = &with(&files).unwrap()[0];
+        Vec::from_iter(
+            scenario
+                .companions
+                .iter()
+                .map(|it| it.reference.name().to_owned()),
+        )
+    };
+
+    assert_eq!(companions("{}"), ["hooks"]);
+    assert!(companions("replaceAll: false").is_empty());
 }
 
 #[test]

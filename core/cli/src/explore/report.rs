@@ -157,7 +157,7 @@ pub(super) fn head(
         ("scenario", scenario.folder.display().to_string()),
         ("program", command_line(&words)),
     ];
-    lines.extend(workload.map(|it| {
+    lines.extend(workload.into_iter().chain(&scenario.companions).map(|it| {
         (
             "replaces",
             format!("container {} of {}", it.container, it.reference),

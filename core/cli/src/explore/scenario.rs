@@ -27,6 +27,7 @@ const EXPECTED: &str = "expected a folder with steps such as 00-create.yaml and 
 const ADD_ON_GROUPS: [&str; 2] = [certificates::GROUP, "monitoring.coreos.com"];
 
 /// Everything that a run needs. It is read once for a search.
+#[derive(Clone)]
 pub(super) struct Scenario {
     /// For a derived scenario, its name in the folder of `project`. No such folder exists.
     pub(super) folder: PathBuf,
@@ -35,6 +36,8 @@ pub(super) struct Scenario {
     pub(super) install: Vec<Arc<Installation>>,
     pub(super) steps: Vec<Step>,
     pub(super) workload: Option<Workload>,
+    /// The further containers in which the program runs.
+    pub(super) companions: Vec<Workload>,
     /// The files in the folder that look like steps, and are none.
     pub(super) unused_files: Vec<PathBuf>,
     /// Remarks on the input, for the head of the report.
@@ -59,8 +62,8 @@ pub(super) fn read_all(flags: &Explore) -> Outcome<Vec<Scenario>> {
         None => read_folders(flags, &problems),
     };
 
-    // With a file missing, these would only report consequences.
-    if problems.is_empty() {
+    // With a file missing, these would only report consequences. Writing needs no workload.
+    if problems.is_empty() && flags.write_scenarios.is_none() {
         for scenario in &mut scenarios {
             let program = flags.program.first().map_or("manager", String::as_str);
             scenario.complete(program, &problems);
@@ -116,6 +119,7 @@ fn derive_all(folder: &Path, flags: &Explore, problems: &Problems) -> Vec<Scenar
             install: install.clone(),
             steps,
             workload: None,
+            companions: vec![],
             unused_files: vec![],
             notes,
             unanswered: Unanswered::default(),
@@ -343,6 +347,7 @@ impl Scenario {
             install,
             steps,
             workload: None,
+            companions: vec![],
             unused_files,
             notes: vec![],
             unanswered: Unanswered::default(),
@@ -360,7 +365,11 @@ impl Scenario {
         }
         let written = Vec::from_iter(self.written());
         let chosen = workload::choose(&written, program, &self.settings.operator);
-        self.workload = problems.check(place, chosen).flatten();
+        let chosen = problems.check(place, chosen).flatten();
+        if let Some(chosen) = chosen.as_ref().filter(|_| self.settings.replaces_all) {
+            self.companions = workload::companions(&written, chosen);
+        }
+        self.workload = chosen;
     }
 }
 

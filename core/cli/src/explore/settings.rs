@@ -21,11 +21,12 @@ use std::{
 pub(super) const FILE_NAMES: [&str; 2] = ["luthier.yaml", "luthier.yml"];
 pub(super) const SUITE_FILE_NAME: &str = "kuttl-test.yaml";
 
-const FIELDS: [&str; 12] = [
+const FIELDS: [&str; 13] = [
     "install",
     "namespace",
     "timeout",
     "settle",
+    "replaceAll",
     "nodes",
     "images",
     "operator",
@@ -72,6 +73,8 @@ pub(super) struct Settings {
     pub(super) timeout: Option<Duration>,
     /// Whether a run waits for the cluster to come to rest between two steps.
     pub(super) settles: bool,
+    /// Whether the program also runs for other Deployments with the operator's image and command.
+    pub(super) replaces_all: bool,
     pub(super) nodes: Option<u16>,
     pub(super) images: Vec<ImageScript>,
     pub(super) operator: Overrides,
@@ -213,6 +216,9 @@ impl Settings {
         self.accepted.extend(root.get("accept").texts());
         if !root.get("settle").value.is_null() {
             self.settles = root.get("settle").flag();
+        }
+        if !root.get("replaceAll").value.is_null() {
+            self.replaces_all = root.get("replaceAll").flag();
         }
         let set = root.get("disturbanceSet").parse(str::parse);
         replace(&mut self.disturbance_set, set);

@@ -26,7 +26,7 @@ const KUTTL_GROUPS: [&str; 2] = ["kuttl.dev", "kudo.dev"];
 const KUTTL_KINDS: [&str; 4] = ["TestStep", "TestAssert", "TestFile", "TestSuite"];
 
 /// The files with one number. The fields take effect in the order in which they stand here.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Step {
     pub(super) number: u64,
     pub(super) delete: Vec<Object>,

@@ -25,7 +25,7 @@ const WEBHOOK_CERTIFICATES: &str = "/tmp/k8s-webhook-server/serving-certs";
 const CONTAINERS: &str = "/spec/template/spec/containers";
 
 /// The container that the program stands for.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Workload {
     /// The kind, namespace and name of its Deployment, StatefulSet or DaemonSet.
     pub(super) reference: Object,
@@ -37,6 +37,8 @@ pub(super) struct Workload {
     pub(super) others: Vec<String>,
     /// The Secret that it needs in the folder of controller-runtime's webhook certificates.
     pub(super) webhook_secret: Option<String>,
+    /// Its image, and the first word of its command.
+    start: [Value; 2],
 }
 
 /// An object that a scenario installs or applies.
@@ -73,6 +75,31 @@ pub(super) fn choose(
         .into());
     }
 
+    Ok(Some(workload(chosen, container)))
+}
+
+/// Returns the other installed workloads that start the same program as `chosen`, such as one that
+/// serves its webhooks.
+pub(super) fn companions(all: &[Written<'_>], chosen: &Workload) -> Vec<Workload> {
+    let installed = all.iter().filter(|it| it.is_installed && it.is_workload());
+    let others = installed.filter(|it| {
+        let reference = &chosen.reference;
+        (it.namespace, it.object.name()) != (reference.namespace_or(""), reference.name())
+    });
+    let companion = |other: &Written<'_>| {
+        let mut containers = other.object.list(CONTAINERS).iter();
+        let container = containers.find(|it| start_of(it) == chosen.start)?;
+        Some(workload(*other, container))
+    };
+    others.filter_map(companion).collect()
+}
+
+fn start_of(container: &Value) -> [Value; 2] {
+    [container["image"].clone(), container["command"][0].clone()]
+}
+
+fn workload(written: Written<'_>, container: &Value) -> Workload {
+    let object = written.object;
     let containers = object.list("/spec/template/spec/initContainers").iter();
     let others = containers
         .chain(object.list(CONTAINERS))
@@ -80,8 +107,8 @@ pub(super) fn choose(
     let [command, args] =
         ["command", "args"].map(|key| container[key].as_array().into_iter().flatten());
     let args = command.skip(1).chain(args).filter_map(Value::as_str);
-    let metadata = json!({ "namespace": chosen.namespace, "name": object.name() });
-    Ok(Some(Workload {
+    let metadata = json!({ "namespace": written.namespace, "name": object.name() });
+    Workload {
         reference: Object::pattern(
             object.place.clone(),
             object.api_version(),
@@ -93,7 +120,8 @@ pub(super) fn choose(
         args: args.map(str::to_owned).collect(),
         others: others.map(|it| name_of(it).to_owned()).collect(),
         webhook_secret: webhook_secret(object, container),
-    }))
+        start: start_of(container),
+    }
 }
 
 fn webhook_secret(workload: &Object, container: &Value) -> Option<String> {
@@ -123,9 +151,8 @@ fn choose_object<'a>(
 ) -> Outcome<Option<Written<'a>>> {
     let mut found: Vec<Written<'a>> = vec![];
     for it in all {
-        let is_workload = it.object.group() == "apps" && KINDS.contains(&it.object.kind());
         // A later mention is a patch.
-        if is_workload
+        if it.is_workload()
             && !it.object.list(CONTAINERS).is_empty()
             && found.iter().all(|earlier| earlier.path() != it.path())
         {
@@ -196,6 +223,10 @@ fn choose_container<'a>(
 impl Written<'_> {
     fn path(&self) -> String {
         format!("{}/{}", self.namespace, self.object.name())
+    }
+
+    fn is_workload(&self) -> bool {
+        self.object.group() == "apps" && KINDS.contains(&self.object.kind())
     }
 
     fn runs(&self, program: &str) -> bool {

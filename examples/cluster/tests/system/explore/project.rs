@@ -157,3 +157,36 @@ fn manager_that_writes_nothing_is_not_searched_if_it_logs_an_error() {
     checkout.file("bin/manager", &stuck);
     assert_has(&checkout.run(2, line), "written nothing for the samples");
 }
+
+#[test]
+fn webhook_in_a_second_deployment_runs_and_the_sample_that_it_refuses_is_left_out() {
+    let checkout = project("shop");
+    let refused = "{ apiVersion: example.com/v1, kind: Site, metadata: { name: refused } }";
+    checkout.file("config/samples/refused.yaml", refused);
+    let mut documents = INSTALLATION.split("---");
+    let hooks = documents
+        .find(|it| it.contains("kind: Deployment"))
+        .unwrap();
+    let hooks = hooks.replace("{ name: manager, namespace", "{ name: hooks, namespace");
+    checkout.file(
+        "config/default/hooks.yaml",
+        &hooks.replace("app: manager", "app: hooks"),
+    );
+    let selects_hooks =
+        INSTALLATION.replace("selector: { app: manager }", "selector: { app: hooks }");
+    checkout.file("config/default/all.yaml", &selects_hooks);
+
+    let output = checkout.run(
+        0,
+        "luthier explore . --nodes 0 --test create --max-runs 0 -- bin/manager",
+    );
+
+    assert_has(
+        &output,
+        "replaces: container manager of Deployment system/hooks",
+    );
+    assert_has(
+        &output,
+        "a refused sample is not tested: ./config/samples: Site refused",
+    );
+}
