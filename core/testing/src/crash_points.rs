@@ -9,6 +9,8 @@ mod rollouts;
 mod variation;
 
 pub(super) use diff::{Change, Difference, below, overlap, shorten};
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub(super) use end_state::LEADER_RECORD;
 pub(super) use end_state::{Objects, remove, store_prefix};
 pub(super) use masks::{Masks, UNKNOWN_UID};
 pub(super) use offsets::{DerivedValues, Offsets, Reference};

@@ -64,6 +64,8 @@ pub struct Explorer {
     fixed_fields: Vec<(String, String)>,
     /// The kinds and names of the built-in objects that set up the operator.
     installation: Vec<(String, String)>,
+    /// The kind and name of each workload that a process stands for.
+    workloads: Vec<(String, String)>,
     threads: usize,
     max_runs: usize,
     max_findings: usize,
@@ -115,6 +117,7 @@ impl Builder {
             disturbances: None,
             fixed_fields: vec![],
             installation: vec![],
+            workloads: vec![],
             threads: self.run.pace.default_threads(),
             max_runs: DEFAULT_MAX_RUNS,
             max_findings: usize::MAX,
@@ -161,6 +164,14 @@ impl Explorer {
     pub fn with_installed_object(mut self, kind: &str, name: &str) -> Self {
         self.installation.push((kind.to_owned(), name.to_owned()));
         self
+    }
+
+    /// Keeps the operator's own workload from being disturbed, also where it owns objects. Its
+    /// deletion would end a real operator, and does not end the process.
+    #[doc(hidden)]
+    pub fn with_own_workload(mut self, kind: &str, name: &str) -> Self {
+        self.workloads.push((kind.to_owned(), name.to_owned()));
+        self.with_installed_object(kind, name)
     }
 
     /// Sets the number of runs in parallel. The default is the number of processors. The findings

@@ -264,6 +264,12 @@ impl Process {
         lock(&self.0.ledger).on_exit = OnExit::Allow;
     }
 
+    /// Lets the test pass although the process sends no request, as one that serves only webhooks.
+    #[doc(hidden)]
+    pub fn allow_silence(&self) {
+        lock(&self.0.ledger).may_be_silent = true;
+    }
+
     /// Returns whether the program is running.
     pub fn is_running(&self) -> bool {
         lock(&self.0.ledger).running.is_some()

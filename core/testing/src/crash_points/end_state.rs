@@ -23,6 +23,9 @@ const DERIVED: [(&str, &str); 3] = [
 const SLICE_MANAGER: &str = "endpointslice.kubernetes.io/managed-by";
 /// The annotation of the Jobs that the cluster starts for a CronJob.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+/// The annotation in which older programs elect their leader, on a ConfigMap or an Endpoints.
+pub(crate) const LEADER_RECORD: &str =
+    "/metadata/annotations/control-plane.alpha.kubernetes.io~1leader";
 /// Fields that count writes, or that the cluster allocates, at any depth.
 const VOLATILE: [&str; 5] = [
     "generation",
@@ -148,6 +151,7 @@ impl EndState {
                 Some(namespace) => format!("{kind} {}/{name}", masks.apply(namespace)),
                 None => format!("{kind} {name}"),
             };
+            remove(&mut object, LEADER_RECORD);
             if is_core {
                 simplify(&kind, &mut object);
             } else if object["apiVersion"] == "batch/v1" && kind == "CronJob" {
@@ -227,7 +231,7 @@ fn simplify(kind: &str, object: &mut Value) {
 
 fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
     match value {
-        Value::String(text) => masks.apply(&text).into(),
+        Value::String(text) => masks.apply(&with_sorted_keys(text)).into(),
         Value::Array(items) => {
             let items = items.into_iter();
             items
@@ -257,6 +261,19 @@ fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
             kept.into()
         }
         other => other,
+    }
+}
+
+/// Sorts a line of JSON, such as the copy of a spec in an annotation. The API keeps keys in the
+/// order in which they were written, where that of Kubernetes sorts them.
+fn with_sorted_keys(text: String) -> String {
+    let is_line = text.starts_with('{') && text.lines().count() == 1;
+    match is_line.then(|| serde_json::from_str::<Value>(&text)) {
+        Some(Ok(mut value)) => {
+            value.sort_all_objects();
+            value.to_string()
+        }
+        _ => text,
     }
 }
 
@@ -364,6 +381,22 @@ mod tests {
             compared_with(state("@daily", "b", "by-hand")),
             ["Job b: absent -> exists", "Pod b: absent -> exists"]
         );
+    }
+
+    #[test]
+    fn order_of_keys_in_a_line_of_json_and_the_record_of_an_election_make_no_difference() {
+        let state = |handled: &str, transitions: u8| {
+            let annotations = json!({
+                "handled": handled,
+                "control-plane.alpha.kubernetes.io/leader": format!("{transitions}"),
+            });
+            let metadata = json!({ "name": "a", "annotations": annotations });
+            vec![json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata })]
+        };
+        let compared_with = |other| differences(state("{\"a\":1,\"b\":2}\n", 0), other, &[]);
+
+        assert_eq!(compared_with(state("{\"b\":2,\"a\":1}\n", 1)), [""; 0]);
+        assert_eq!(compared_with(state("{\"b\":1,\"a\":2}\n", 0)).len(), 1);
     }
 
     #[test]

@@ -31,8 +31,8 @@ pub(crate) struct Variation {
     maps: BTreeSet<Place>,
     /// The fixed part of each name that a process draws itself.
     stems: BTreeSet<String>,
-    /// The objects that have such a stem, but the same name in every run.
-    fixed_names: BTreeSet<String>,
+    /// For the objects that have such a stem, whether every run has had their name.
+    is_name_fixed: BTreeMap<String, bool>,
     /// The values of Secrets that are replaced even without a disturbance.
     rotated: BTreeSet<Place>,
     /// The places whose value varies but also repeats, with the values that were seen there.
@@ -143,9 +143,13 @@ impl Variation {
             let stems = only_in_other().filter_map(|other| common_stem(key, other));
             self.stems.extend(stems.max_by_key(String::len));
         }
-        let in_both = one.keys().filter(|key| other.contains_key(*key));
-        let with_stem = in_both.filter(|key| self.stems.iter().any(|stem| key.starts_with(stem)));
-        self.fixed_names.extend(with_stem.cloned());
+        // Two runs with one seed also share the names that are random.
+        for key in one.keys().chain(other.keys()) {
+            if self.stems.iter().any(|stem| key.starts_with(stem)) {
+                let is_fixed = self.is_name_fixed.entry(key.clone()).or_insert(true);
+                *is_fixed &= one.contains_key(key) && other.contains_key(key);
+            }
+        }
     }
 
     /// Gives the objects with random names a common key, as those with generated names have.
@@ -156,7 +160,7 @@ impl Variation {
         let mut renamed = Objects::new();
         for (key, alike) in objects {
             let stem = self.stems.iter().find(|stem| key.starts_with(*stem));
-            let stem = stem.filter(|_| !self.fixed_names.contains(key));
+            let stem = stem.filter(|_| self.is_name_fixed.get(key) != Some(&true));
             let key = stem.map_or(key.clone(), |stem| format!("{stem}*****"));
             renamed.entry(key).or_default().extend_from_slice(alike);
         }
@@ -264,4 +268,31 @@ fn differ_randomly(one: &str, other: &str) -> bool {
         let mut words = one.split(|c: char| !c.is_alphanumeric());
         one == other || words.any(|word| word.len() >= MIN_RANDOM_CHARS && !other.contains(word))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pods(names: &[&str]) -> Objects {
+        Objects::from_iter(
+            names
+                .iter()
+                .map(|name| (format!("Pod {name}"), vec![Value::Null])),
+        )
+    }
+
+    #[test]
+    fn name_stays_random_although_two_runs_with_one_seed_share_it() {
+        let usual = pods(&["web-a1", "web-main"]);
+        let mut variation = Variation::default();
+        variation.learn_names(&usual, &pods(&["web-b2", "web-main"]));
+        variation.learn_names(&usual, &usual);
+
+        let renamed = variation.rename(&usual);
+        assert_eq!(
+            Vec::from_iter(renamed.keys()),
+            ["Pod web-*****", "Pod web-main"]
+        );
+    }
 }

@@ -11,12 +11,16 @@ use super::{
 use luthier_env::lock;
 use std::{
     collections::BTreeSet,
+    rc::Rc,
     sync::{Mutex, OnceLock},
     time::{Duration, Instant},
 };
 
 /// In real time, a symptom must show again in one of this many runs.
 const REAL_TIME_REPEATS: usize = 2;
+
+/// The further runs of one examination, by their plan and number. All its symptoms share them.
+type Reruns = Vec<((Vec<Step>, usize), Rc<Judged>)>;
 
 /// The part of a search that its threads share.
 pub(super) struct Examiner<'a> {
@@ -60,12 +64,13 @@ impl<'a> Examiner<'a> {
         }
         let Judged { symptoms, record } = self.judge(plan)?;
         let symptoms = symptoms.into_iter().filter(|symptom| !symptom.is_stall());
+        let mut reruns = Reruns::new();
         let symptoms = symptoms.map(|symptom| {
             let key = self.explorer.accepted.key(&symptom.name, &record.triggers);
             let is_new = !lock(&self.explained).contains(&key);
             // Only shrinking shows which of several steps are triggers.
-            let finding =
-                (is_new || plan.len() > 1).then(|| self.investigate(plan, &symptom, &record));
+            let finding = (is_new || plan.len() > 1)
+                .then(|| self.investigate(plan, &symptom, &record, &mut reruns));
             (key, finding)
         });
         Some(Examined {
@@ -94,15 +99,32 @@ impl<'a> Examiner<'a> {
         (!self.explorer.stop.is_cancelled()).then_some(judged)
     }
 
+    /// Returns the further run of `plan` that has `number`, and makes it only once.
+    fn rerun(&self, plan: &[Step], number: usize, reruns: &mut Reruns) -> Option<Rc<Judged>> {
+        let key = (plan.to_vec(), number);
+        if let Some((_, judged)) = reruns.iter().find(|(other, _)| *other == key) {
+            return Some(judged.clone());
+        }
+        let judged = Rc::new(self.judge(plan)?);
+        reruns.push((key, judged.clone()));
+        Some(judged)
+    }
+
     /// Reduces `plan` to the simplest one that still shows the bug, and runs that again.
-    fn investigate(&self, plan: &[Step], symptom: &Symptom, record: &Record) -> Finding {
+    fn investigate(
+        &self,
+        plan: &[Step],
+        symptom: &Symptom,
+        record: &Record,
+        reruns: &mut Reruns,
+    ) -> Finding {
         let mut plans = simpler(plan);
         plans.retain(|plan| !lock(&self.harmless).contains(plan));
         for plan in plans {
-            if let Some(judged) = self.judge(&plan)
+            if let Some(judged) = self.rerun(&plan, 0, reruns)
                 && let Some(found) = judged.symptoms.iter().find(|other| other.is_like(symptom))
             {
-                return self.investigate(&plan, found, &judged.record);
+                return self.investigate(&plan, found, &judged.record, reruns);
             }
         }
 
@@ -115,7 +137,7 @@ impl<'a> Examiner<'a> {
         } else {
             1
         };
-        for again in (0..repeats).map_while(|_| self.judge(plan)) {
+        for again in (1..=repeats).map_while(|number| self.rerun(plan, number, reruns)) {
             finding.is_confirmed = again
                 .symptoms
                 .iter()

@@ -156,6 +156,11 @@ impl Interceptor {
             cut: Cancel::new(),
             state: Mutex::default(),
         });
+        this.state()
+            .observed
+            .written
+            .workloads
+            .clone_from(&run.explorer.workloads);
         this.traffic.start_trace();
         this.traffic.lock().interceptor = Arc::downgrade(&this);
 

@@ -39,6 +39,8 @@ pub(super) struct Written {
     pub(super) watched: BTreeSet<String>,
     /// The resources that are defined by a CustomResourceDefinition.
     pub(super) custom: BTreeSet<String>,
+    /// The kind and name of each workload that a process stands for.
+    pub(super) workloads: Vec<(String, String)>,
     /// The phase of the scenario's latest deletion.
     pub(super) last_deletion: Option<usize>,
 }
@@ -252,7 +254,10 @@ impl Written {
 
     fn can_own(&self, object: &Object) -> bool {
         let is_followed = self.is_custom(object) || self.listed.contains(&object.target.resource());
-        is_followed && !FOUNDATIONS.contains(&&*object.target.0.resource)
+        let mut workloads = self.workloads.iter();
+        let is_operator =
+            workloads.any(|(kind, name)| kind == object.kind() && *name == object.target.0.name);
+        is_followed && !is_operator && !FOUNDATIONS.contains(&&*object.target.0.resource)
     }
 }
 

@@ -30,6 +30,7 @@ pub(crate) struct Ledger {
     pub(super) refusals: BTreeSet<String>,
     /// Whether any instance has sent a request to the API.
     pub(super) has_sent_request: bool,
+    pub(super) may_be_silent: bool,
     /// Whether it runs in a process of the operating system.
     pub(super) has_own_main: bool,
     /// The signals that the running instance has not received yet.
@@ -157,8 +158,8 @@ impl Ledger {
             let made = count - (at - self.total(*moment));
             format!("{moment}({count}) of {process:?} never fired: it made {made} such writes")
         };
-        let idle =
-            (!self.has_sent_request).then(|| format!("the process {process:?} {}", self.silence()));
+        let is_idle = !self.has_sent_request && !self.may_be_silent;
+        let idle = is_idle.then(|| format!("the process {process:?} {}", self.silence()));
         let own = self.panic.clone().into_iter().chain(idle);
         own.chain(required.map(describe)).collect()
     }

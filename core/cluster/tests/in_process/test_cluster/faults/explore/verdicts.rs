@@ -12,6 +12,7 @@ use kube::{
 };
 use luthier::{
     env::{Cancel, Env},
+    kube::owned_by,
     testing::{Disturbance, FailureKind, Identity, Result, TestCluster, secs},
 };
 use serde_json::json;
@@ -248,4 +249,77 @@ fn last_progress_has_the_counts_of_the_report() {
     assert!(last.to_string().starts_with(counts), "{last}");
     let left_out = format!("left out by a limit: {},", last.planned - last.runs);
     assert_reports(&report, &[counts, &left_out]);
+}
+
+#[test]
+fn symptoms_of_one_run_share_the_run_that_confirms_them() {
+    const RIGHTS: &str = "
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: op }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: edit }
+subjects: [{ kind: ServiceAccount, name: op, namespace: default }]";
+
+    let count_findings_and_runs = |forbidden: &'static [&'static str]| {
+        let (sender, started) = mpsc::channel();
+        let explorer = TestCluster::builder().explore(async move |c| {
+            sender.send(c.is_disturbed())?;
+            c.apply_yaml(RIGHTS).await?;
+            c.settle().await?;
+            let account = c.service_account("default", "op");
+            c.process("op", account, move |client| async move {
+                let maps = Api::<ConfigMap>::default_namespaced(client.clone());
+                while maps
+                    .create(&Default::default(), &config_map("a", 1))
+                    .await
+                    .is_err()
+                {
+                    for resource in forbidden {
+                        let request = http::Request::delete(format!("/api/v1/{resource}/a"));
+                        let _ = client.request_text(request.body(vec![]).unwrap()).await;
+                    }
+                }
+                pending::<()>().await;
+            });
+            c.settle().await
+        });
+        let explorer = explorer.with_disturbances([Disturbance::FailedRequest]);
+        let report = explorer.with_max_runs(1).try_run().unwrap();
+        let runs = started.try_iter().filter(|is_disturbed| *is_disturbed);
+        (report.findings().len(), runs.count())
+    };
+
+    let (_, runs) = count_findings_and_runs(&["nodes"]);
+    let forbidden = &["nodes", "namespaces", "persistentvolumes"];
+    assert_eq!(count_findings_and_runs(forbidden), (3, runs));
+}
+
+#[test]
+fn workload_of_the_operator_is_not_disturbed_as_an_owner() {
+    let explorer = api_only().explore(async |c| {
+        c.apply_object(&config_map("self", 1)).await?;
+        c.process("op", Identity::admin(), |client| async move {
+            let maps = Api::<ConfigMap>::default_namespaced(client);
+            let mut child = config_map("child", 1);
+            let listed = maps.list(&Default::default()).await?;
+            let own = listed
+                .iter()
+                .filter(|map| map.metadata.name.as_deref() == Some("self"));
+            child.metadata.owner_references = Some(own.map(owned_by).collect());
+            maps.create(&Default::default(), &child).await?;
+            pending::<kube::Result<()>>().await
+        });
+        c.settle().await
+    });
+    let explorer = explorer.with_disturbances([Disturbance::RecreatedOwner]);
+
+    assert!(explorer.clone().try_run().unwrap().runs() > 0);
+    let untested = explorer
+        .with_own_workload("ConfigMap", "self")
+        .try_run()
+        .unwrap_err();
+    assert!(
+        untested.to_string().contains("nothing to disturb"),
+        "{untested}"
+    );
 }
