@@ -331,6 +331,10 @@ impl Command {
         for (kind, name) in scenario.installed_names() {
             explorer = explorer.with_installed_object(kind, name);
         }
+        for workload in scenario.workload.iter().chain(&scenario.companions) {
+            let reference = &workload.reference;
+            explorer = explorer.with_own_workload(reference.kind(), reference.name());
+        }
 
         let flags = &self.flags;
         if !flags.replay.is_empty() {

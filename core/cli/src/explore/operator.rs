@@ -28,6 +28,8 @@ pub(super) struct Operator<'a> {
     scenario: &'a Scenario,
     program: &'a Program,
     name: String,
+    /// A companion may send no request at all, so nothing waits for one.
+    is_companion: bool,
     workload: Option<&'a Workload>,
     overrides: Overrides,
     state: State,
@@ -52,6 +54,7 @@ impl<'a> Operator<'a> {
             scenario,
             program,
             name: PROCESS_NAME.to_owned(),
+            is_companion: false,
             workload: scenario.workload.as_ref(),
             overrides: scenario.settings.operator.clone(),
             state: State::Stopped { reason },
@@ -63,6 +66,7 @@ impl<'a> Operator<'a> {
     pub(super) fn companion(&self, workload: &'a Workload) -> Self {
         Self {
             name: format!("{PROCESS_NAME}.{}", workload.reference.name()),
+            is_companion: true,
             workload: Some(workload),
             overrides: Overrides {
                 env: self.overrides.env.clone(),
@@ -169,8 +173,14 @@ impl<'a> Operator<'a> {
         };
         let process = launch.start(self.cluster, &name, self.program);
         process.restart_on_exit();
+        if self.is_companion {
+            process.allow_silence();
+        }
         let template = wanted.clone();
         self.set_state(State::Running { process, template });
+        if self.is_companion {
+            return Ok(());
+        }
         self.wait_for_start(&name).await
     }
 

@@ -252,9 +252,13 @@ fn is_chosen(sample: &Object, all: &[Object], definitions: &[&Object], namespace
     sample.name().is_empty() || best.is_some_and(|best| std::ptr::eq(best, sample))
 }
 
-/// Drops a status that a creation would ignore, and gives a sample without a spec the fields that
-/// its schema requires. Returns a note if there are any, since their values are made up.
+/// Drops what controllers have added to a sample that was saved from a cluster, and gives one without
+/// a spec the fields that its schema requires. Returns a note if there are any, as they are made up.
 fn prepare(sample: &mut Object, version: &Value) -> Option<String> {
+    if let Some(Value::Object(metadata)) = sample.value.get_mut("metadata") {
+        metadata.remove("finalizers");
+        metadata.remove("ownerReferences");
+    }
     if version["subresources"]["status"].is_object() {
         sample.value.as_object_mut()?.remove("status");
     }

@@ -118,7 +118,7 @@ fn written_scenarios_read_as_the_derived_ones_and_overwrite_nothing() {
 }
 
 #[test]
-fn sample_in_the_stored_version_is_chosen_and_loses_its_status() {
+fn sample_in_the_stored_version_is_chosen_and_loses_its_status_and_finalizers() {
     let versions = "versions:
   - { name: v0, served: false }
   - { name: v2, served: true }
@@ -126,7 +126,7 @@ fn sample_in_the_stored_version_is_chosen_and_loses_its_status() {
     let definition = DEFINITION.replace("versions:", versions);
     let chosen = |versions: &[&str]| {
         let samples = String::from_iter(versions.iter().map(|version| {
-            format!("---\n{{ apiVersion: example.com/{version}, kind: Site, metadata: {{ name: a }}, status: {{ n: 1 }} }}\n")
+            format!("---\n{{ apiVersion: example.com/{version}, kind: Site, metadata: {{ name: a, finalizers: [a.io/b] }}, status: {{ n: 1 }} }}\n")
         }));
         let files = [
             ("config/default/crd.yaml", &*definition),
@@ -135,6 +135,7 @@ fn sample_in_the_stored_version_is_chosen_and_loses_its_status() {
         let [sample] = &with(&files).unwrap()[0].steps[0].apply[..] else {
             panic!("expected one sample");
         };
+        assert_eq!(sample.value["metadata"], json!({ "name": "a" }));
         (sample.api_version().to_owned(), sample.has_only_status())
     };
 

@@ -290,15 +290,11 @@ impl Scenario {
                 names.push((object.kind(), object.name()));
             }
         }
-        if let Some(workload) = &self.workload {
-            names.push((workload.reference.kind(), workload.reference.name()));
-            names.extend(
-                workload
-                    .webhook_secret
-                    .as_deref()
-                    .map(|name| ("Secret", name)),
-            );
-        }
+        let secret = self
+            .workload
+            .as_ref()
+            .and_then(|it| it.webhook_secret.as_deref());
+        names.extend(secret.map(|name| ("Secret", name)));
         names
     }
 

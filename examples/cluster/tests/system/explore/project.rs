@@ -91,6 +91,8 @@ def call(method, path, body=None):
     api.request(method, path, body and json.dumps(body), headers)
     return json.load(api.getresponse())
 
+if os.environ["HOSTNAME"].startswith("hooks"):
+    time.sleep(99999)
 call("GET", "/apis/apps/v1/deployments")
 while True:
     for site in call("GET", "/apis/example.com/v1/sites")["items"]:
