@@ -116,6 +116,8 @@ impl Command {
             .flags
             .budget
             .or(is_project.then_some(project::DEFAULT_BUDGET));
+        let least_share =
+            (is_project && self.flags.budget.is_none()).then_some(project::LEAST_SHARE);
         let mut suites = vec![];
         let mut verdicts = vec![];
         for (index, scenario) in scenarios.into_iter().enumerate() {
@@ -127,6 +129,8 @@ impl Command {
             }
             let left = budget.map(|it| it.saturating_sub(self.env.now() - started));
             let share = left.map(|left| left / u32::try_from(count - index).unwrap_or(u32::MAX));
+            // The confirmation of findings can take the first scenario far beyond its share.
+            let share = share.max(least_share);
             let (verdict, suite) = self.search(&Arc::new(scenario), &program, share)?;
             verdicts.push(verdict);
             suites.push(suite);
