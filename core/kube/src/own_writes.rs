@@ -40,7 +40,7 @@ pub(crate) struct OwnWrites {
     wanted: Mutex<Option<BTreeSet<Location>>>,
     statuses: Mutex<VecDeque<SentStatus>>,
     /// The failed check, while a cache is overdue.
-    overdue: Mutex<Option<Check>>,
+    overdue: Mutex<Option<Box<Check>>>,
 }
 
 /// A successful write to a status.
@@ -205,7 +205,7 @@ impl OwnWrites {
     }
 
     fn report_overdue(&self, env: &Env, watch: &Watch, location: &Location) {
-        let new = || env.check("own-writes", location.to_string(), Impact::Advisory);
+        let new = || Box::new(env.check("own-writes", location.to_string(), Impact::Advisory));
         let cause = format!(
             "a reconcile waits until the cache of {} has its last write",
             watch.subject
