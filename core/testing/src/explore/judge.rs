@@ -474,6 +474,7 @@ impl<'a> Baseline<'a> {
                 .iter()
                 .all(|step| step.disturbance() == Disturbance::Crash);
         Comparison {
+            restored: plan.iter().filter_map(|it| self.restored_by(it)).collect(),
             kind: leading_kind(plan),
             has_other_actor: plan.iter().any(|step| step.disturbance().is_other_actor()),
             rollouts: if has_same_past {
@@ -482,6 +483,19 @@ impl<'a> Baseline<'a> {
                 Rollouts::Ignored
             },
         }
+    }
+
+    /// Returns the custom object and its section, such as `spec`, that `step` writes back whole.
+    fn restored_by(&self, step: &Step) -> Option<(String, String)> {
+        let Action::Start(Start::Spec(edit)) = &step.action else {
+            return None;
+        };
+        let written = &self.record.observed.written;
+        let object = written.objects.get(&step.subject)?;
+        let (_, path) = step.subject.split_once(' ')?;
+        let section = edit.pointer.split('/').nth(1)?;
+        let key = format!("{} {path}", object.kind());
+        written.is_custom(object).then(|| (key, section.to_owned()))
     }
 
     fn run(&self, plan: &[Step], ending: Ending) -> (Outcome, Record) {
@@ -500,8 +514,10 @@ impl<'a> Baseline<'a> {
 }
 
 /// The rule for the differences that count after one plan.
-#[derive(Clone, Copy)]
 struct Comparison {
+    /// The sections of objects that the search has written back. That undoes the form in which an
+    /// operator has stored them, such as `5m0s` for `5m`, so they prove nothing.
+    restored: Vec<(String, String)>,
     kind: Disturbance,
     has_other_actor: bool,
     rollouts: Rollouts,
@@ -509,12 +525,17 @@ struct Comparison {
 
 impl Comparison {
     fn differences(
-        self,
+        &self,
         expected: &Trial<Returned>,
         end: &Trial<Returned>,
         variation: &Variation,
     ) -> Vec<Difference> {
-        let all = expected.differences(end, self.rollouts, variation);
+        let mut all = expected.differences(end, self.rollouts, variation);
+        all.retain(|difference| {
+            let section = difference.pointer.split('/').nth(1).unwrap_or_default();
+            let place = (difference.object.clone(), section.to_owned());
+            !self.restored.contains(&place)
+        });
         let is_loss = |difference: &Difference| {
             let is_renamed = all
                 .iter()

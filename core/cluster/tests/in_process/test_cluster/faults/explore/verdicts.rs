@@ -8,13 +8,15 @@ use crate::test_cluster::fixtures::config_map;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
     Api, Client,
-    api::{Patch, PatchParams},
+    api::{ListParams, Patch, PatchParams},
 };
 use luthier::{
     env::{Cancel, Env},
     kube::owned_by,
     testing::{Disturbance, FailureKind, Identity, Result, TestCluster, secs},
 };
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{future::pending, sync::mpsc, time::Duration};
 
@@ -322,4 +324,44 @@ fn workload_of_the_operator_is_not_disturbed_as_an_owner() {
         untested.to_string().contains("nothing to disturb"),
         "{untested}"
     );
+}
+
+#[derive(kube::CustomResource, Clone, Debug, Deserialize, Serialize, JsonSchema)]
+#[kube(group = "example.com", version = "v1", kind = "Timer", namespaced)]
+struct TimerSpec {
+    period: String,
+    count: u8,
+}
+
+#[test]
+fn form_in_which_the_operator_has_stored_a_spec_is_no_finding_of_a_spec_change() {
+    /// Marks each timer once. As a program in Go does, it thereby writes the period in its own form.
+    async fn mark(env: Env, client: Client) -> kube::Result<()> {
+        let timers = Api::<Timer>::default_namespaced(client);
+        let marked =
+            json!({ "metadata": { "labels": { "seen": "yes" } }, "spec": { "period": "5m0s" } });
+        loop {
+            let unmarked = timers.list(&ListParams::default().labels("!seen")).await?;
+            if !unmarked.items.is_empty() {
+                timers
+                    .patch("a", &PatchParams::default(), &Patch::Merge(&marked))
+                    .await?;
+            }
+            env.sleep(secs(1)).await;
+        }
+    }
+
+    let explorer = api_only().explore(async |c| {
+        c.install::<Timer>().await?;
+        c.process_with_env("op", Identity::admin(), mark);
+        let spec = TimerSpec {
+            period: "5m".into(),
+            count: 1,
+        };
+        c.apply_object(&Timer::new("a", spec)).await?;
+        c.settle().await
+    });
+    let report = explorer.with_disturbances([Disturbance::SpecChange]).run();
+
+    assert!(report.coverage().iter().any(|kind| kind.effective > 0));
 }
