@@ -180,7 +180,7 @@ fn webhook_in_a_second_deployment_runs_and_the_sample_that_it_refuses_is_left_ou
 
     let output = checkout.run(
         0,
-        "luthier explore . --nodes 0 --test create --max-runs 0 -- bin/manager",
+        "luthier explore . --nodes 0 --test create --max-runs 0 --deployment manager -- bin/manager",
     );
 
     assert_has(
