@@ -116,8 +116,6 @@ impl Command {
             .flags
             .budget
             .or(is_project.then_some(project::DEFAULT_BUDGET));
-        let least_share =
-            (is_project && self.flags.budget.is_none()).then_some(project::LEAST_SHARE);
         let mut suites = vec![];
         let mut verdicts = vec![];
         for (index, scenario) in scenarios.into_iter().enumerate() {
@@ -129,8 +127,6 @@ impl Command {
             }
             let left = budget.map(|it| it.saturating_sub(self.env.now() - started));
             let share = left.map(|left| left / u32::try_from(count - index).unwrap_or(u32::MAX));
-            // The confirmation of findings can take the first scenario far beyond its share.
-            let share = share.max(least_share);
             let (verdict, suite) = self.search(&Arc::new(scenario), &program, share)?;
             verdicts.push(verdict);
             suites.push(suite);
@@ -360,6 +356,9 @@ impl Command {
         }
         if let Some(budget) = budget {
             explorer = explorer.with_time_budget(budget);
+        }
+        if scenario.project.is_some() && flags.budget.is_none() {
+            explorer = explorer.with_min_runs(project::MIN_RUNS);
         }
         if let Some(count) = flags.max_runs {
             explorer = explorer.with_max_runs(count);

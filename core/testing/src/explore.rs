@@ -66,6 +66,8 @@ pub struct Explorer {
     installation: Vec<(String, String)>,
     /// The kind and name of each workload that a process stands for.
     workloads: Vec<(String, String)>,
+    /// The number of disturbed runs that start whatever the time budget.
+    min_runs: usize,
     threads: usize,
     max_runs: usize,
     max_findings: usize,
@@ -118,6 +120,7 @@ impl Builder {
             fixed_fields: vec![],
             installation: vec![],
             workloads: vec![],
+            min_runs: 0,
             threads: self.run.pace.default_threads(),
             max_runs: DEFAULT_MAX_RUNS,
             max_findings: usize::MAX,
@@ -172,6 +175,13 @@ impl Explorer {
     pub fn with_own_workload(mut self, kind: &str, name: &str) -> Self {
         self.workloads.push((kind.to_owned(), name.to_owned()));
         self.with_installed_object(kind, name)
+    }
+
+    /// Starts `count` disturbed runs even if the time budget is used up.
+    #[doc(hidden)]
+    pub fn with_min_runs(mut self, count: usize) -> Self {
+        self.min_runs = count;
+        self
     }
 
     /// Sets the number of runs in parallel. The default is the number of processors. The findings

@@ -23,8 +23,8 @@ use std::{
 pub(super) const FILE_NAME: &str = "PROJECT";
 /// A manager in Go runs in real time, where a whole search could take hours.
 pub(super) const DEFAULT_BUDGET: Duration = Duration::from_secs(3 * 60);
-/// The time that a scenario has under that budget, even if an earlier one has used it up.
-pub(super) const LEAST_SHARE: Duration = Duration::from_secs(45);
+/// The runs that a scenario makes under that budget, even if an earlier one has used it up.
+pub(super) const MIN_RUNS: usize = 12;
 
 pub(super) const ADVICE: &str = "If a sample is at fault, write the scenarios out with --write-scenarios, \
     and edit them. If the manager needs other definitions or objects, add them with --install.";

@@ -12,7 +12,10 @@ use luthier_env::lock;
 use std::{
     collections::BTreeSet,
     rc::Rc,
-    sync::{Mutex, OnceLock},
+    sync::{
+        Mutex, OnceLock,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -27,6 +30,8 @@ pub(super) struct Examiner<'a> {
     explorer: &'a Explorer,
     baseline: &'a Baseline<'a>,
     start: Instant,
+    /// The number of plans so far.
+    examined: AtomicUsize,
     /// The keys of the symptoms that a finding explains already.
     pub(super) explained: Mutex<BTreeSet<FindingKey>>,
     /// The plans that have shown no symptom, which shrinking need not run again.
@@ -47,6 +52,7 @@ impl<'a> Examiner<'a> {
             explorer,
             baseline,
             start,
+            examined: AtomicUsize::new(0),
             explained: Mutex::default(),
             harmless: Mutex::default(),
             stall: OnceLock::new(),
@@ -59,7 +65,8 @@ impl<'a> Examiner<'a> {
 
     /// Returns `None` if the search has to end.
     pub(super) fn examine(&self, plan: &[Step]) -> Option<Examined> {
-        if self.elapsed() >= self.explorer.time_budget {
+        let is_required = self.examined.fetch_add(1, Relaxed) < self.explorer.min_runs;
+        if !is_required && self.elapsed() >= self.explorer.time_budget {
             return None;
         }
         let Judged { symptoms, record } = self.judge(plan)?;

@@ -365,3 +365,10 @@ fn form_in_which_the_operator_has_stored_a_spec_is_no_finding_of_a_spec_change()
 
     assert!(report.coverage().iter().any(|kind| kind.effective > 0));
 }
+
+#[test]
+fn least_number_of_runs_is_made_although_the_budget_is_used_up() {
+    let explorer = impatient(3).with_time_budget(Duration::from_nanos(1));
+
+    assert_eq!(explorer.with_min_runs(2).try_run().unwrap().runs(), 2);
+}
