@@ -176,7 +176,8 @@ impl Command {
         let Some(first) = scenarios.first().filter(|it| it.project.is_some()) else {
             return Ok(scenarios);
         };
-        let (scenario, operator) = (first.clone(), program.clone());
+        let scenario = first.clone();
+        let operator = program.clone();
         let trial =
             async move |cluster| player::refused_samples(&cluster, &scenario, &operator).await;
         // The search reports any other failure, with its likely causes.

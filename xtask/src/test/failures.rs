@@ -10,7 +10,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// How many lines of a failed test's output are kept. Its panic comes last.
+/// The number of last lines that are kept of a failed test's output, which ends with its panic.
 const LINES_PER_TEST: usize = 8;
 const LISTED_TESTS: usize = 10;
 

@@ -125,16 +125,18 @@ impl<'a> Operator<'a> {
     /// Fails for a program that has only logged errors, such as one that waits for a missing kind.
     /// One that is idle without an error may have nothing to do, as a new project's manager has.
     pub(super) fn check_idleness(&self) -> Result<(), String> {
-        let log = self.cluster.log();
-        match log
-            .iter()
-            .rfind(|line| line.to_lowercase().contains("error"))
-        {
-            Some(line) if !self.has_written() => Err(format!(
-                "the manager has written nothing for the samples, and has logged an error:\n  {line}"
-            )),
-            _ => Ok(()),
+        if self.has_written() {
+            return Ok(());
         }
+
+        let log = self.cluster.log();
+        let is_error = |line: &&String| line.to_lowercase().contains("error");
+        let Some(line) = log.iter().rfind(is_error) else {
+            return Ok(());
+        };
+        Err(format!(
+            "the manager has written nothing for the samples, and has logged an error:\n  {line}"
+        ))
     }
 
     fn count_requests(&self, process: &str) -> usize {
