@@ -165,7 +165,7 @@ fn folder_with_an_object_of_chainsaw_is_refused_with_file_and_line() {
 }
 
 #[test]
-fn expression_of_chainsaw_is_refused_where_an_object_is_expected() {
+fn expression_of_chainsaw_is_refused_where_it_would_pass_unnoticed() {
     for fields in [
         "(replicas > `0`): true",
         "~.(items): {}",
@@ -174,12 +174,12 @@ fn expression_of_chainsaw_is_refused_where_an_object_is_expected() {
         let object = format!(
             "apiVersion: example.com/v1\nkind: Site\nmetadata: {{ name: a }}\nspec:\n  {fields}"
         );
-        for file in ["00-assert.yaml", "00-errors.yaml"] {
-            let error = read(&[(file, &object)], "-- op").err().unwrap();
-            let is_placed = error.starts_with(&format!("{file}:5: "));
-            assert!(is_placed && error.contains("Chainsaw"), "{error}");
+        let error = read(&[("00-errors.yaml", &object)], "-- op").err().unwrap();
+        let is_placed = error.starts_with("00-errors.yaml:5: ");
+        assert!(is_placed && error.contains("Chainsaw"), "{error}");
+        for file in ["00-apply.yaml", "00-assert.yaml"] {
+            assert!(read(&[(file, &object)], "-- op").is_ok());
         }
-        assert!(read(&[("00-apply.yaml", &object)], "-- op").is_ok());
     }
 }
 

@@ -205,9 +205,7 @@ fn missing_parts_are_named_with_their_make_target() {
 #[test]
 fn scenarios_of_its_own_take_precedence_unless_the_project_file_is_named() {
     let step = "{ apiVersion: v1, kind: ConfigMap, metadata: { name: a } }";
-    assert_eq!(with(&[("deploy/00-map.yaml", step)]).unwrap().len(), 2);
-
-    let own = [("own/00-map.yaml", step), ("own/00-assert.yaml", step)];
+    let own = [("own/00-map.yaml", step)];
     let project = write_files(&[&FILES[..4], &own].concat());
     let read = |name: &str| {
         let path = project.path().join(name);

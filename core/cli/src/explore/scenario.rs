@@ -93,8 +93,15 @@ fn project_folder(argument: &Path, problems: &Problems) -> Option<PathBuf> {
         return None;
     }
 
-    // Numbered manifests without an assertion, as in `deploy` or `examples`, are no steps.
-    let is_scenario = |folder: &PathBuf| folder.is_dir() && steps::has_assertion(folder, problems);
+    // Numbered documents, as in `docs`, are no steps.
+    let is_scenario = |folder: &PathBuf| {
+        let is_step = |it: &PathBuf| {
+            let has_objects = is_manifest(it)
+                || it.is_dir() && entries(it, problems).iter().any(|it| is_manifest(it));
+            split_number(&file_name(it)).is_some() && has_objects
+        };
+        folder.is_dir() && entries(folder, problems).iter().any(is_step)
+    };
     let has_own = is_scenario(&path) || entries(&path, problems).iter().any(is_scenario);
     (!has_own).then_some(path)
 }

@@ -111,18 +111,6 @@ pub(super) fn read(
     (steps, unused)
 }
 
-/// Returns whether a step in `folder` has a file of assertions or of errors.
-pub(super) fn has_assertion(folder: &Path, problems: &Problems) -> bool {
-    let asserts = |file: &PathBuf| {
-        is_manifest(file) && matches!(role_of(file), Ok(Some(Role::Assert | Role::Errors)))
-    };
-    let mut numbered = entries(folder, problems);
-    numbered.retain(|path| split_number(&file_name(path)).is_some());
-    numbered
-        .iter()
-        .any(|path| asserts(path) || path.is_dir() && entries(path, problems).iter().any(asserts))
-}
-
 /// Splits a name such as `01-assert.yaml` after its number.
 pub(super) fn split_number(name: &str) -> Option<(u64, &str)> {
     let (digits, rest) = name.split_once('-')?;
@@ -220,7 +208,8 @@ impl Reader<'_> {
     }
 
     fn add(&mut self, field: &Field<'_>, object: Object, role: Role) {
-        if role != Role::Apply {
+        // In an assertion, an expression fails by itself. Here it would never match, and so pass.
+        if role == Role::Errors {
             chainsaw::refuse_expressions(field);
         }
         match role {
