@@ -107,8 +107,16 @@ struct WebhooksGuide;
 
 /// Runs the examples of the guide to orchestrators as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/sdk/orchestrator.md")]
-struct OrchestratorGuide;
+#[doc = include_str!("../../../docs/sdk/fleet-drivers.md")]
+struct FleetDriversGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-loops.md")]
+struct FleetLoopsGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sdk/fleet-placement.md")]
+struct FleetPlacementGuide;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/sdk/fleet-containers.md")]

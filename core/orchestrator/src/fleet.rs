@@ -15,7 +15,7 @@
 //! | [`Stream`] | joins a client to a run's driver, for logs, commands and the like |
 //! | [`Machine`] | gives each of them a directory and sockets, real or simulated |
 //!
-//! `docs/sdk/orchestrator.md` has a program, and `examples/fleet` runs real containers.
+//! `docs/sdk/fleet-drivers.md` has a program, and `examples/fleet` runs real containers.
 //!
 //! # Guarantees
 //! - All connections use TLS. A token pins the CA by hash, and is sent to no other server.

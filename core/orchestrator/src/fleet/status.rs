@@ -2,7 +2,7 @@
 //!
 //! The state is an [`Entry`], and only [`Entry::apply`] changes its status. A work has one
 //! [`Place`], and a [`Stray`] for each run that has exited or was given up, until its agent has
-//! stopped it. The manual draws the states in `docs/sdk/orchestrator.md`.
+//! stopped it. The manual draws the states in `docs/reference/fleet-work.md`.
 //!
 //! An agent starts or stops a run only on a verdict, which a server derives from the current status
 //! and stores first. Caches and late messages can therefore delay a run, but not repeat it.
