@@ -1,13 +1,17 @@
 //! A control loop made of functions, for the objects of one kind.
 
 mod prune;
+mod record;
 mod start;
 
 use crate::{
-    ObjectKey, Objects, ObjectsExt, Parts, Trigger, Writer, controller_of, key_of,
+    ObjectKey, Objects, ObjectsExt, Parts, Trigger, Writer, controller_of,
+    key::hash_of,
+    key_of,
     kind::{KnownKind, has_cluster_scope, types_of},
-    own_writes::{OwnWrites, recorded},
+    own_writes::recorded,
     sources::owner_key,
+    sweep::SweptMap,
     trigger::Requested,
     version_of,
     watch::Watches,
@@ -18,16 +22,14 @@ use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream
 use kube::Resource;
 use luthier_core::{ControlLoop, Ctx, Delta, Next, Sources};
 use luthier_env::lock;
-use prune::{Children, Foreign, Pruning, is_latest};
+use prune::{Children, Pruning, is_latest};
+use record::Record;
 use serde::Serialize;
 use start::PartialCaches;
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -98,19 +100,10 @@ pub struct Controller<K> {
     /// The encoder of an object, if repeated applies are skipped.
     encode: Option<fn(&K) -> serde_json::Result<Vec<u8>>>,
     watches: Watches,
-    records: Mutex<BTreeMap<ObjectKey, Arc<Record>>>,
-}
-
-/// The state that one reconcile of a cached object leaves for the next.
-struct Record {
-    writes: Arc<OwnWrites>,
-    /// The version of the last write to the status, or 0. Unlike `writes`, it also serves a cache
-    /// that is not from the informers of the controller's parts.
-    status_version: Arc<AtomicU64>,
-    applies: Arc<Fingerprints>,
-    foreign_children: Foreign,
-    /// Whether the last pruning left children, because the owner or a child had changed.
-    is_pruning_deferred: AtomicBool,
+    records: Mutex<SweptMap<ObjectKey, Arc<Record>>>,
+    /// The applies of each object's last reconcile, by the hash of its key, if repeated ones are
+    /// skipped. A collision only costs requests.
+    applies: Mutex<BTreeMap<u64, Fingerprints>>,
 }
 
 impl<K> fmt::Debug for Controller<K> {
@@ -140,6 +133,7 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
             encode: None,
             watches: parts.informers.watches(),
             records: Mutex::default(),
+            applies: Mutex::default(),
         }
     }
 
@@ -299,15 +293,12 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
 
     fn record(&self, key: &ObjectKey) -> Arc<Record> {
         let mut records = lock(&self.records);
-        let record = records.entry(key.clone()).or_insert_with(|| {
-            Arc::new(Record {
-                writes: Arc::new(OwnWrites::new(self.watches.clone())),
-                status_version: Arc::default(),
-                applies: Arc::default(),
-                foreign_children: Foreign::default(),
-                is_pruning_deferred: AtomicBool::new(false),
-            })
+        records.sweep(|key, record| {
+            let version = self.objects.get(key).map(|object| version_of(&*object));
+            Arc::get_mut(record).is_some_and(|idle| idle.is_spent(version))
         });
+        let record = records.entries.entry(key.clone());
+        let record = record.or_insert_with(|| Arc::new(Record::new(self.watches.clone())));
         record.clone()
     }
 
@@ -327,8 +318,8 @@ impl<K: KnownKind + Send + Sync + 'static> Controller<K> {
     /// another cluster, and the object of the same name that the writer reaches is then a copy.
     fn is_local(&self, key: &ObjectKey, object: &K) -> bool {
         let watches = self.watches.running();
-        let mut cached = watches.iter().filter_map(|watch| watch.sink.metadata(key));
-        cached.any(|metadata| metadata.uid == object.meta().uid)
+        let mut cached = watches.iter().filter_map(|watch| watch.sink.object(key));
+        cached.any(|cached| cached.metadata().uid == object.meta().uid)
     }
 
     async fn step(&self, object: Arc<K>, writer: Writer, record: &Record) -> ReconcileResult {
@@ -435,7 +426,8 @@ impl<K: KnownKind + Send + Sync + 'static> ControlLoop for Controller<K> {
             return Ok(Next::After(STALE_RETRY_DELAY));
         }
         let Some(object) = self.current(key, &record).await else {
-            lock(&self.records).remove(key);
+            lock(&self.records).entries.remove(key);
+            lock(&self.applies).remove(&hash_of(key));
             return Ok(Next::Done);
         };
 
@@ -444,19 +436,26 @@ impl<K: KnownKind + Send + Sync + 'static> ControlLoop for Controller<K> {
         let types = object.type_meta().filter(|_| self.is_local(key, &object));
         let repeats = self.encode.map(|encode| {
             let object = object.clone();
-            Repeats::new(&record.applies, version_of(&*object), move || {
-                encode(&object)
-            })
+            let previous = lock(&self.applies)
+                .remove(&hash_of(key))
+                .unwrap_or_default();
+            Repeats::new(previous, version_of(&*object), move || encode(&object))
         });
         let writer = self
             .writer
             .tracking(cx, object.meta(), types, status, writes, repeats);
         let step = self.step(object, writer.clone(), &record);
-        let next = recorded(record.writes.clone(), step).await?;
+        let result = recorded(record.writes.clone(), step).await;
+        if let Some(applies) = writer.applies().filter(|it| !it.is_empty()) {
+            lock(&self.applies).insert(hash_of(key), applies);
+        }
+        let next = result?;
 
         // The function has ignored a conflict, and a predicate may hide the change that caused it.
-        let is_outdated = writer.is_outdated();
-        writer.finish();
-        Ok(if is_outdated { retry_soon(next) } else { next })
+        Ok(if writer.is_outdated() {
+            retry_soon(next)
+        } else {
+            next
+        })
     }
 }

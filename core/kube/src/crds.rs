@@ -147,7 +147,7 @@ async fn apply(
     narrowing: Narrowing,
 ) -> Result<Value, kube::Error> {
     if narrowing == Narrowing::Allowed {
-        return decode(&target.apply(FIELD_MANAGER, definition).await?.text);
+        return decode(target.apply(FIELD_MANAGER, definition).await?.text());
     }
     let stored = target.read_by(target.patch_nothing().await).await?;
     let stored: Value = stored
@@ -170,7 +170,7 @@ async fn apply(
     let mut wanted = widened.definition;
     let version = stored["metadata"]["resourceVersion"].as_str();
     wanted["metadata"]["resourceVersion"] = version.unwrap_or(ABSENT_VERSION).into();
-    decode(&target.apply(FIELD_MANAGER, &wanted).await?.text)
+    decode(target.apply(FIELD_MANAGER, &wanted).await?.text())
 }
 
 enum State {

@@ -4,7 +4,10 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use kube::Resource;
 use luthier_env::WallTime;
-use std::fmt;
+use std::{
+    fmt,
+    hash::{DefaultHasher, Hash, Hasher},
+};
 
 /// The namespace and name of an object.
 ///
@@ -97,4 +100,11 @@ pub fn owned_by<K: Resource<DynamicType = ()>>(parent: &K) -> OwnerReference {
 /// Converts a wall-clock time to an API `Time`. Fractional seconds are kept until it is serialized.
 pub fn time(wall: WallTime) -> Time {
     Time(Timestamp::from_nanosecond(i128::from(wall.0)).unwrap_or(Timestamp::MAX))
+}
+
+/// Returns a hash that stands for a key where a collision does no harm. Each run gets the same.
+pub(crate) fn hash_of(key: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    hasher.finish()
 }

@@ -134,6 +134,7 @@ mod shards;
 mod shutdown;
 mod sink;
 mod sources;
+mod sweep;
 mod target;
 mod trigger;
 mod trim;

@@ -6,7 +6,7 @@ use crate::ObjectKey;
 use std::fmt;
 
 /// An object, or with an empty name a collection, in any version of its API.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Location {
     pub(crate) group: String,
     pub(crate) plural: String,

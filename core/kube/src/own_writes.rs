@@ -19,7 +19,7 @@ use luthier_env::{Check, Env, Impact, lock};
 use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Mutex,
     time::Duration,
 };
@@ -34,8 +34,7 @@ const MAX_SENT_STATUSES: usize = 64;
 /// The writes for one key of a controller that a cache may still lack.
 pub(crate) struct OwnWrites {
     watches: Watches,
-    /// Sorted by location. A map would take room for eleven entries, where most objects have two.
-    pending: Mutex<Vec<(Location, Pending)>>,
+    pending: Mutex<BTreeMap<Location, Pending>>,
     /// The objects that a reconcile has tried to create or change, while those are collected.
     wanted: Mutex<Option<BTreeSet<Location>>>,
     statuses: Mutex<VecDeque<SentStatus>>,
@@ -107,18 +106,25 @@ impl OwnWrites {
             }
 
             let mut current = lock(&self.pending);
-            if let Ok(index) = position(&current, &location)
-                && current[index].1 == pending
-            {
-                current.remove(index);
+            if current.get(&location) == Some(&pending) {
+                current.remove(&location);
             }
         }
 
-        self.shrink();
+        lock(&self.statuses).clear();
         if let Some(check) = lock(&self.overdue).take() {
             check.passed();
         }
         Ok(true)
+    }
+
+    /// Returns whether no later [`wait`](Self::wait) has anything to wait for.
+    pub(crate) fn are_visible(&self) -> bool {
+        let is_visible = |(location, pending): (&Location, &Pending)| {
+            let mut watches = self.watches.covering(location).into_iter();
+            watches.all(|it| it.sink.is_synced() && pending.is_visible(&it, &location.key))
+        };
+        lock(&self.overdue).is_none() && lock(&self.pending).iter().all(is_visible)
     }
 
     /// Returns the newest version that a write to `location` has returned since the last wait.
@@ -138,10 +144,16 @@ impl OwnWrites {
             .collect()
     }
 
-    /// Forgets the statuses, and frees spare room, which each idle object would otherwise keep.
-    pub(crate) fn shrink(&self) {
-        *lock(&self.statuses) = VecDeque::new();
-        lock(&self.pending).shrink_to_fit();
+    /// Returns whether `location` or its whole collection has been written since the last wait.
+    pub(crate) fn has_written(&self, location: &Location) -> bool {
+        let pending = lock(&self.pending);
+        let collection = || {
+            let mut collection = location.clone();
+            collection.key.name.clear();
+            collection
+        };
+        !pending.is_empty()
+            && (pending.contains_key(location) || pending.contains_key(&collection()))
     }
 
     /// Returns whether `location` has been deleted since the last wait.
@@ -150,8 +162,7 @@ impl OwnWrites {
     }
 
     fn pending_at(&self, location: &Location) -> Option<Pending> {
-        let writes = lock(&self.pending);
-        Some(writes[position(&writes, location).ok()?].1)
+        lock(&self.pending).get(location).copied()
     }
 
     /// Makes the next wait last until the caches show the present state of `location`.
@@ -185,17 +196,12 @@ impl OwnWrites {
 
     fn record(&self, location: Location, outcome: Outcome) {
         let mut writes = lock(&self.pending);
-        let index = position(&writes, &location).unwrap_or_else(|index| {
-            let first = Pending {
-                version: 0,
-                last: outcome,
-                has_deletion: false,
-                count: 0,
-            };
-            writes.insert(index, (location, first));
-            index
+        let pending = writes.entry(location).or_insert(Pending {
+            version: 0,
+            last: outcome,
+            has_deletion: false,
+            count: 0,
         });
-        let pending = &mut writes[index].1;
         pending.last = outcome;
         pending.has_deletion |= outcome == Outcome::Deleted;
         pending.count += 1;
@@ -214,11 +220,6 @@ impl OwnWrites {
     }
 }
 
-/// Returns the index of `location`, or as the error that at which it belongs.
-fn position(writes: &[(Location, Pending)], location: &Location) -> Result<usize, usize> {
-    writes.binary_search_by(|(other, _)| other.cmp(location))
-}
-
 impl Pending {
     fn is_visible(&self, watch: &Watch, key: &ObjectKey) -> bool {
         // A loop does not start before its sources have synced, so this cache is another loop's.
@@ -228,7 +229,7 @@ impl Pending {
         watch.version() >= self.version
             && match self.last {
                 Outcome::Stored(_) => true,
-                Outcome::Deleted => watch.sink.metadata(key).is_none(),
+                Outcome::Deleted => watch.sink.object(key).is_none(),
                 Outcome::Unknown => false,
             }
     }
@@ -288,7 +289,7 @@ impl Goal {
         watch.sink.reached(self.event_version).await;
         while let Some(key) = self.gone.last() {
             let version = watch.version();
-            if version >= self.sufficient_version || watch.sink.metadata(key).is_none() {
+            if version >= self.sufficient_version || watch.sink.object(key).is_none() {
                 self.gone.pop();
             } else {
                 watch.sink.reached(version + 1).await;

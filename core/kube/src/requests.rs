@@ -39,6 +39,20 @@ impl Stored {
     }
 }
 
+impl From<&ObjectMeta> for Stored {
+    fn from(metadata: &ObjectMeta) -> Self {
+        let finalizers = metadata.finalizers.as_ref();
+        Self {
+            name: metadata.name.clone(),
+            uid: metadata.uid.clone(),
+            resource_version: metadata.resource_version.clone(),
+            owner_references: metadata.owner_references.clone(),
+            deletion_timestamp: metadata.deletion_timestamp.as_ref().map(|_| IgnoredAny),
+            finalizers: finalizers.map(|names| vec![IgnoredAny; names.len()]),
+        }
+    }
+}
+
 /// An object of which only the metadata is decoded.
 #[derive(Deserialize)]
 pub(crate) struct Item {

@@ -1,12 +1,15 @@
 //! One cache that is filled by a watch for each of several namespaces.
 
-use crate::{ObjectKey, sink::Sink, watch::Watch};
+use crate::{
+    ObjectKey,
+    sink::{Cached, Sink},
+    watch::Watch,
+};
 use futures::future::{BoxFuture, pending, select_all};
-use kube::core::{ObjectMeta, TypeMeta};
+use kube::core::TypeMeta;
 use luthier_core::{Cache, MemoryCache};
 use luthier_env::lock;
 use std::{
-    any::Any,
     collections::BTreeSet,
     sync::{Arc, Mutex},
 };
@@ -81,12 +84,8 @@ impl Sink for Shard {
         self.whole.put(json, types)
     }
 
-    fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta> {
-        self.whole.metadata(key)
-    }
-
-    fn copy(&self, key: &ObjectKey) -> Option<Box<dyn Any>> {
-        self.whole.copy(key)
+    fn object(&self, key: &ObjectKey) -> Option<Arc<dyn Cached>> {
+        self.whole.object(key)
     }
 
     fn keys_in(&self, namespace: &str) -> Vec<ObjectKey> {

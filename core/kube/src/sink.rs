@@ -28,9 +28,7 @@ const CHECK_NAME: &str = "undecodable-object";
 /// A type-erased cache. `put` returns the object's key and version.
 pub(crate) trait Sink: Debug + Send + Sync {
     fn put(&self, json: &str, types: &TypeMeta) -> serde_json::Result<(ObjectKey, u64)>;
-    fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta>;
-    /// Returns a clone of an object, in the type of the cache.
-    fn copy(&self, key: &ObjectKey) -> Option<Box<dyn Any>>;
+    fn object(&self, key: &ObjectKey) -> Option<Arc<dyn Cached>>;
     /// Returns the keys in `namespace`, or all if it is empty.
     fn keys_in(&self, namespace: &str) -> Vec<ObjectKey>;
     fn remove(&self, key: &ObjectKey);
@@ -42,6 +40,23 @@ pub(crate) trait Sink: Debug + Send + Sync {
     fn rewind(&self, version: u64);
     /// Waits until the cache has advanced to `version`, or is rewound.
     fn reached(&self, version: u64) -> BoxFuture<'static, ()>;
+}
+
+/// An object of a [`Sink`].
+pub(crate) trait Cached: Send + Sync {
+    fn metadata(&self) -> &ObjectMeta;
+    /// Returns a clone, in the type of the cache.
+    fn copy(&self) -> Box<dyn Any>;
+}
+
+impl<K: CachedResource> Cached for K {
+    fn metadata(&self) -> &ObjectMeta {
+        self.meta()
+    }
+
+    fn copy(&self) -> Box<dyn Any> {
+        Box::new(self.clone())
+    }
 }
 
 impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
@@ -70,12 +85,8 @@ impl<K: CachedResource> Sink for MemoryCache<ObjectKey, K> {
         Ok((key, version))
     }
 
-    fn metadata(&self, key: &ObjectKey) -> Option<ObjectMeta> {
-        Some(self.get(key)?.meta().clone())
-    }
-
-    fn copy(&self, key: &ObjectKey) -> Option<Box<dyn Any>> {
-        Some(Box::new(K::clone(&*self.get(key)?)))
+    fn object(&self, key: &ObjectKey) -> Option<Arc<dyn Cached>> {
+        Some(self.get(key)?)
     }
 
     fn keys_in(&self, namespace: &str) -> Vec<ObjectKey> {
@@ -216,7 +227,8 @@ impl Writer {
             Err(error) => error,
         };
         let (key, version, uid) = self.identify(json)?;
-        if self.sink.metadata(&key).and_then(|cached| cached.uid) != uid {
+        let cached = self.sink.object(&key);
+        if cached.is_some_and(|cached| cached.metadata().uid != uid) {
             self.sink.remove(&key); // the cached object was deleted and its name reused
         }
         let check = self.undecodable.entry(key.clone()).or_insert_with(|| {

@@ -14,6 +14,7 @@ use kube::{
     },
     core::{ObjectMeta, Request, request},
 };
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -21,15 +22,43 @@ use std::sync::Arc;
 pub(crate) struct Target<'a> {
     client: &'a Client,
     collection: Request,
-    name: String,
+    location: Location,
     /// The record of the reconcile that sends the requests.
     writes: Option<&'a Arc<OwnWrites>>,
 }
 
-/// The response to a write.
+/// The response to a write. It is decoded once: as its object, or else as far as the record of the
+/// write needs it.
 pub(crate) struct Reply {
-    pub(crate) text: String,
-    pub(crate) stored: Stored,
+    text: String,
+    write: Option<Write>,
+}
+
+impl Reply {
+    /// Returns the object, and the effect of the write, which is known also if `K` does not fit.
+    pub(crate) fn decode<K: Resource + DeserializeOwned>(mut self) -> (Result<K, Error>, Stored) {
+        let object = serde_json::from_str::<K>(&self.text).map_err(Error::SerdeError);
+        let stored = match &object {
+            Ok(object) => Stored::from(object.meta()),
+            Err(_) => Stored::of(&self.text).unwrap_or_default(),
+        };
+        if let Some(write) = self.write.take() {
+            write.end(200, &stored);
+        }
+        (object, stored)
+    }
+
+    pub(crate) fn text(&self) -> &str {
+        &self.text
+    }
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        if let Some(write) = self.write.take() {
+            write.end(200, &Stored::of(&self.text).unwrap_or_default());
+        }
+    }
 }
 
 impl<'a> Target<'a> {
@@ -39,10 +68,13 @@ impl<'a> Target<'a> {
         namespace: Option<&str>,
         name: &str,
     ) -> Self {
+        let collection = Request::new(K::url_path(kind, namespace));
+        let mut location = Location::of_collection(&collection.url_path);
+        name.clone_into(&mut location.key.name);
         Self {
             client,
-            collection: Request::new(K::url_path(kind, namespace)),
-            name: name.to_owned(),
+            collection,
+            location,
             writes: None,
         }
     }
@@ -52,26 +84,28 @@ impl<'a> Target<'a> {
         Self { writes, ..self }
     }
 
-    pub(crate) fn location(&self) -> Location {
-        let mut location = Location::of_collection(&self.collection.url_path);
-        location.key.name.clone_from(&self.name);
-        location
+    pub(crate) fn location(&self) -> &Location {
+        &self.location
+    }
+
+    fn name(&self) -> &str {
+        &self.location.key.name
     }
 
     /// Reads the object's metadata with the verb `list`.
     pub(crate) async fn find(&self) -> Result<Option<ObjectMeta>, Error> {
-        let params = ListParams::default().fields(&name_selector(&self.name));
+        let params = ListParams::default().fields(&name_selector(self.name()));
         let page = list_metadata(self.client, &self.collection, &params).await?;
         let mut found = page.items.into_iter().flatten().map(|item| item.metadata);
-        Ok(found.find(|metadata| metadata.name.as_ref() == Some(&self.name)))
+        Ok(found.find(|metadata| metadata.name.as_deref() == Some(self.name())))
     }
 
     /// Reads the object with the verb `patch`.
     pub(crate) async fn patch_nothing(&self) -> Result<String, Error> {
         let params = PatchParams::default().dry_run();
         let patch = Patch::Merge(&json!({}));
-        let request = self.collection.patch(&self.name, &params, &patch);
-        Ok(self.write("patch", request).await?.text)
+        let request = self.collection.patch(self.name(), &params, &patch);
+        Ok(self.write("patch", request).await?.text.clone())
     }
 
     /// Reads the object with the verb `patch` on its status.
@@ -79,8 +113,8 @@ impl<'a> Target<'a> {
         let params = PatchParams::default().dry_run();
         let patch = Patch::Merge(&json!({}));
         let collection = &self.collection;
-        let request = collection.patch_subresource("status", &self.name, &params, &patch);
-        Ok(self.write("patch_status", request).await?.text)
+        let request = collection.patch_subresource("status", self.name(), &params, &patch);
+        Ok(self.write("patch_status", request).await?.text.clone())
     }
 
     /// Returns the result of a `dry_run` as the object's present state, or `None` if it is gone.
@@ -102,7 +136,7 @@ impl<'a> Target<'a> {
 
     /// Reads the object as it was at `version`, with the verb `list`. It is null if there was none.
     pub(crate) async fn find_at(&self, version: &str) -> Result<Value, Error> {
-        let params = ListParams::default().fields(&name_selector(&self.name));
+        let params = ListParams::default().fields(&name_selector(self.name()));
         let params = params.at(version).matching(VersionMatch::Exact);
         let list = self.read("list", self.collection.list(&params)).await?;
         Ok(decode::<Value>(&list)?["items"][0].clone())
@@ -120,26 +154,26 @@ impl<'a> Target<'a> {
             uid: known.uid.clone(),
             resource_version: known.resource_version.clone(),
         });
-        let request = self.collection.delete(&self.name, &params);
+        let request = self.collection.delete(self.name(), &params);
         self.write("delete", request).await
     }
 
     pub(crate) async fn get(&self) -> Result<String, Error> {
-        let request = self.collection.get(&self.name, &GetParams::default());
+        let request = self.collection.get(self.name(), &GetParams::default());
         self.read("get", request).await
     }
 
     pub(crate) async fn merge(&self, patch: &Value) -> Result<Reply, Error> {
         let params = PatchParams::default();
         let patch = Patch::Merge(patch);
-        let request = self.collection.patch(&self.name, &params, &patch);
+        let request = self.collection.patch(self.name(), &params, &patch);
         self.write("patch", request).await
     }
 
     pub(crate) async fn apply(&self, manager: &str, object: &Value) -> Result<Reply, Error> {
         let params = PatchParams::apply(manager).force();
         let patch = Patch::Apply(object);
-        let request = self.collection.patch(&self.name, &params, &patch);
+        let request = self.collection.patch(self.name(), &params, &patch);
         self.write("patch", request).await
     }
 
@@ -147,7 +181,7 @@ impl<'a> Target<'a> {
         let params = PatchParams::apply(manager).force();
         let patch = Patch::Apply(object);
         let collection = &self.collection;
-        let request = collection.patch_subresource("status", &self.name, &params, &patch);
+        let request = collection.patch_subresource("status", self.name(), &params, &patch);
         self.write("patch_status", request).await
     }
 
@@ -173,15 +207,14 @@ impl<'a> Target<'a> {
             write.learn_body(request.body());
         }
 
-        let reply = self.client.request_text(request).await.and_then(|text| {
-            let stored = Stored::of(&text)?;
-            Ok(Reply { text, stored })
-        });
-        match (write, &reply) {
-            (Some(write), Ok(reply)) => write.end(200, &reply.stored),
-            (Some(write), Err(Error::Api(status))) => write.end(status.code, &Stored::default()),
-            _ => {}
+        match self.client.request_text(request).await {
+            Ok(text) => Ok(Reply { text, write }),
+            Err(error) => {
+                if let (Some(write), Error::Api(status)) = (write, &error) {
+                    write.end(status.code, &Stored::default());
+                }
+                Err(error)
+            }
         }
-        reply
     }
 }

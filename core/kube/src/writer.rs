@@ -103,6 +103,8 @@ struct Reconcile {
     is_outdated: AtomicBool,
     /// The newest version that a write of the object's status returned.
     status_version: Arc<AtomicU64>,
+    /// Those of the reconciled object. Its next reconcile reads it again, and needs none.
+    own_statuses: OwnStatuses,
     kept_uids: Mutex<BTreeSet<Option<String>>>,
     keeps_all: AtomicBool,
     /// The number of applies that have begun, and whose request has not ended. No request names the
@@ -293,6 +295,7 @@ impl Writer {
             repeats,
             is_outdated: AtomicBool::new(false),
             status_version,
+            own_statuses: OwnStatuses::default(),
             kept_uids: Mutex::default(),
             keeps_all: AtomicBool::new(false),
             unfinished_applies: AtomicUsize::new(0),
@@ -305,11 +308,9 @@ impl Writer {
         }
     }
 
-    /// Frees what only this reconcile needs, unless a task of its function still has the writer.
-    pub(crate) fn finish(self) {
-        if let Some(reconcile) = self.reconcile.and_then(Arc::into_inner) {
-            reconcile.writes.shrink();
-        }
+    /// Returns the applies that the object's next reconcile may skip.
+    pub(crate) fn applies(&self) -> Option<Fingerprints> {
+        Some(self.reconcile.as_ref()?.repeats.as_ref()?.current())
     }
 
     pub(crate) fn manager(&self) -> &str {
@@ -324,10 +325,10 @@ impl Writer {
 
     /// Has the reconcile repeated, once the caches show the present state of `location`. Returns
     /// the error for the refused write.
-    fn outdated(&self, location: Location, message: &str) -> Error {
+    fn outdated(&self, location: &Location, message: &str) -> Error {
         if let Some(reconcile) = &self.reconcile {
             reconcile.is_outdated.store(true, Relaxed);
-            reconcile.writes.refresh(location);
+            reconcile.writes.refresh(location.clone());
         }
         outdated(message)
     }
@@ -463,7 +464,7 @@ impl Writer {
         }
         tracing::debug!(kind, namespace, name, "applying the object");
         let target = self.target_at::<K>(resource, namespace, name);
-        self.identify_if_reconciled(kind, &target.location(), &mut object["metadata"]);
+        self.identify_if_reconciled(kind, target.location(), &mut object["metadata"]);
         let apply = self.repeatable(&target, Part::Object, &object);
         if let Some(unchanged) = apply.as_ref().and_then(|it| it.skip(&self.ownership)) {
             self.finish_apply();
@@ -471,18 +472,22 @@ impl Writer {
         }
 
         let owners = Owner::all_in(&object["metadata"], controller, self.reconcile.as_deref());
-        let stored = if owners.is_empty() {
+        let reply = if owners.is_empty() {
             target.apply(self.manager(), &object).await
         } else {
             self.ownership.apply(self, &target, &owners, object).await
         };
         self.finish_apply();
-        if stored.as_ref().is_err_and(ApiError::is_not_found) {
+        if reply.as_ref().is_err_and(ApiError::is_not_found) {
             self.discovery.forget(resource);
         }
-        let reply = stored?;
-        apply.inspect(|it| it.remember(&reply.stored));
-        serde_json::from_str(&reply.text).map_err(Error::SerdeError)
+
+        let (object, stored) = reply?.decode();
+        apply.inspect(|it| it.remember(&stored));
+        if !owners.is_empty() {
+            self.ownership.remember(target.location(), stored);
+        }
+        object
     }
 }
 

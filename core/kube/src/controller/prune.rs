@@ -69,7 +69,7 @@ impl Pruning<'_> {
             candidates.extend(cache.of(uid, self.writer).await?);
         }
         candidates.retain(|(target, cached)| {
-            !self.wanted.contains(&target.location()) && !self.writer.keeps(cached)
+            !self.wanted.contains(target.location()) && !self.writer.keeps(cached)
         });
 
         let known_foreign = std::mem::take(&mut *lock(self.foreign));
@@ -122,7 +122,7 @@ impl Pruning<'_> {
         }
 
         // The reconcile's own write hides any change that the cache lacked before it.
-        let written = self.writes.version_of(&self.target.location());
+        let written = self.writes.version_of(self.target.location());
         let written = written.map(|version| version.to_string());
         Ok(self.was_owner_latest && live.resource_version == written)
     }

@@ -9,22 +9,22 @@
 use super::{Writer, owner::Owner, text};
 use crate::{
     error::ALREADY_OWNED,
+    key::hash_of,
     location::Location,
     requests::{ABSENT_VERSION, Stored, is_conflict_of_object},
+    sink::Cached,
     sources::group,
+    sweep::SweptMap,
     target::{Reply, Target},
-    watch::{Watch, Watches},
+    watch::Watches,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::{
-    Error,
-    core::{ObjectMeta, Status},
-};
+use kube::{Error, core::Status};
 use luthier_env::lock;
 use luthier_macros::compiled_once;
 use serde_json::Value;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -34,14 +34,19 @@ use std::{
 /// Maximum number of applies for one call. The last conflict is returned.
 const MAX_ATTEMPTS: u32 = 5;
 /// Beyond this number, a child that is in no cache costs two more requests.
-const MAX_REMEMBERED_CHILDREN: usize = 10_000;
+const MAX_UNCACHED_CHILDREN: usize = 10_000;
+/// Beyond this number, the creation of a child costs one more request.
+const MAX_REMEMBERED_NAMES: usize = 100_000;
 
 /// The known owners of children, which usually spare the read before an apply.
 #[derive(Default)]
 pub(super) struct Ownership {
     watches: Watches,
-    applied: Mutex<BTreeMap<Location, Observed>>,
-    /// Whether `applied` has been cleared, so that any child may have been applied before.
+    /// The results of the applies that no cache is known to show.
+    applied: Mutex<SweptMap<Location, Observed>>,
+    /// The hash of each child's location. A collision only costs a request.
+    names: Mutex<BTreeSet<u64>>,
+    /// Whether `names` has been cleared, so that any child may have been applied before.
     has_forgotten: AtomicBool,
 }
 
@@ -61,7 +66,8 @@ impl Ownership {
         }
     }
 
-    /// Applies `child`, which refers to `owners`, and returns it as stored.
+    /// Applies `child`, which refers to `owners`, and returns it as stored. The caller must
+    /// [`remember`](Self::remember) that.
     #[compiled_once]
     pub(super) async fn apply(
         &self,
@@ -72,10 +78,10 @@ impl Ownership {
     ) -> Result<Reply, Error> {
         let location = target.location();
         let required = text(&child["metadata"], "resourceVersion");
-        let mut observed = self.newest(&location);
+        let mut observed = self.newest(location);
         let has_existed = observed.is_some()
             || self.has_forgotten.load(Relaxed)
-            || lock(&self.applied).contains_key(&location);
+            || lock(&self.names).contains(&hash_of(location));
 
         // A cache may omit the references, and a refusal must not rest on an old state.
         let is_proven = |observed: &Observed| owners.iter().all(|owner| observed.names(owner));
@@ -87,7 +93,7 @@ impl Ownership {
         let mut attempt = 1;
         loop {
             if let Some((owner, other)) = observed.as_ref().and_then(|seen| seen.rival(owners)) {
-                return Err(already_owned(&location, owner, other));
+                return Err(already_owned(location, owner, other));
             }
             let version = required.unwrap_or(version_in(&observed));
             let mut patch = patch_for(child.clone(), version, observed.as_ref());
@@ -107,10 +113,7 @@ impl Ownership {
 
             let may_retry = required.is_none() && attempt < MAX_ATTEMPTS;
             let conflict = match target.apply(writer.manager(), &patch).await {
-                Ok(reply) => {
-                    self.remember(location, Observed::from(&reply.stored));
-                    return Ok(reply);
-                }
+                Ok(reply) => return Ok(reply),
                 Err(error) if is_conflict_of_object(&error) && may_retry => error,
                 Err(error) => return Err(error),
             };
@@ -124,32 +127,31 @@ impl Ownership {
         }
     }
 
-    /// Returns the caches of an object's collection if each holds it whole and in the same version,
-    /// and otherwise none. A cache that is behind need not be the one that wakes the controller.
-    pub(super) fn agreeing_caches(&self, location: &Location) -> Vec<Arc<Watch>> {
+    /// Returns each cache's copy of an object if all hold it whole and in the same version, and
+    /// otherwise none. A cache that is behind need not be the one that wakes the controller.
+    pub(super) fn agreeing_copies(&self, location: &Location) -> Vec<Arc<dyn Cached>> {
         let watches = self.watches.covering(location);
-        let versions = BTreeSet::from_iter(watches.iter().map(|watch| {
-            let metadata = watch.sink.metadata(&location.key);
-            metadata.filter(|_| !watch.omits_fields)?.resource_version
-        }));
-        let agree = versions.len() == 1 && !versions.contains(&None);
-        if agree { watches } else { vec![] }
+        let whole = watches.iter().filter(|watch| !watch.omits_fields);
+        let copies = Vec::from_iter(whole.filter_map(|watch| watch.sink.object(&location.key)));
+
+        let versions = BTreeSet::from_iter(copies.iter().map(|it| &it.metadata().resource_version));
+        let agree =
+            copies.len() == watches.len() && versions.len() == 1 && !versions.contains(&None);
+        if agree { copies } else { vec![] }
     }
 
     /// Returns the newest known state of a child, or `None` if it is unknown or gone.
     fn newest(&self, location: &Location) -> Option<Observed> {
         let watches = self.watches.covering(location);
-        let cached = watches
-            .iter()
-            .filter_map(|w| w.sink.metadata(&location.key));
-        let cached = Vec::from_iter(cached.map(Observed::from));
+        let cached = watches.iter().filter_map(|w| w.sink.object(&location.key));
+        let cached = Vec::from_iter(cached.map(|it| Observed::from(Stored::from(it.metadata()))));
 
         // A cache of the whole collection that has passed the last apply also shows a deletion.
         let is_deleted = |applied: &Observed| {
             let mut whole = watches.iter().filter(|w| !w.collection.is_filtered());
             cached.is_empty() && whole.any(|watch| watch.version() > applied.revision())
         };
-        let applied = lock(&self.applied).get(location).cloned();
+        let applied = lock(&self.applied).entries.get(location).cloned();
         let applied = applied.filter(|applied| !is_deleted(applied));
         cached
             .into_iter()
@@ -157,13 +159,29 @@ impl Ownership {
             .max_by_key(Observed::revision)
     }
 
-    fn remember(&self, location: Location, observed: Observed) {
-        let mut applied = lock(&self.applied);
-        if applied.len() == MAX_REMEMBERED_CHILDREN && !applied.contains_key(&location) {
-            applied.clear(); // many may have been deleted
+    pub(super) fn remember(&self, location: &Location, stored: Stored) {
+        let mut names = lock(&self.names);
+        if names.len() == MAX_REMEMBERED_NAMES {
             self.has_forgotten.store(true, Relaxed);
+            names.clear(); // many may have been deleted
         }
-        applied.insert(location, observed);
+        names.insert(hash_of(location));
+
+        let mut applied = lock(&self.applied);
+        applied.sweep(|location, observed| self.is_cached(location, observed));
+        if applied.entries.len() == MAX_UNCACHED_CHILDREN && !applied.entries.contains_key(location)
+        {
+            applied.entries.clear();
+        }
+        applied.entries.insert(location.clone(), stored.into());
+    }
+
+    /// Returns whether a cache has the owners of a child as they were `observed`, or later.
+    fn is_cached(&self, location: &Location, observed: &Observed) -> bool {
+        self.watches.covering(location).iter().any(|watch| {
+            let is_whole = !watch.collection.is_filtered() && !watch.omits_fields;
+            is_whole && watch.version() >= observed.revision()
+        })
     }
 }
 
@@ -192,22 +210,12 @@ impl Observed {
     }
 }
 
-impl From<ObjectMeta> for Observed {
-    fn from(metadata: ObjectMeta) -> Self {
+impl From<Stored> for Observed {
+    fn from(stored: Stored) -> Self {
         Self {
-            uid: metadata.uid,
-            version: metadata.resource_version.unwrap_or_default(),
-            owners: metadata.owner_references.unwrap_or_default(),
-        }
-    }
-}
-
-impl From<&Stored> for Observed {
-    fn from(stored: &Stored) -> Self {
-        Self {
-            uid: stored.uid.clone(),
-            version: stored.resource_version.clone().unwrap_or_default(),
-            owners: stored.owner_references.clone().unwrap_or_default(),
+            uid: stored.uid,
+            version: stored.resource_version.unwrap_or_default(),
+            owners: stored.owner_references.unwrap_or_default(),
         }
     }
 }
@@ -236,7 +244,7 @@ fn remove_reference(child: &mut Value, uid: &str) {
 
 async fn read(target: &Target<'_>) -> Result<Option<Observed>, Error> {
     let text = target.read_by(target.patch_nothing().await).await?;
-    text.map(|text| Ok(Observed::from(&Stored::of(&text)?)))
+    text.map(|text| Ok(Observed::from(Stored::of(&text)?)))
         .transpose()
 }
 

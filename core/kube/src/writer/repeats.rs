@@ -12,16 +12,17 @@ use serde_json::Value;
 use std::{
     collections::BTreeSet,
     hash::{DefaultHasher, Hash, Hasher},
-    sync::{Arc, Mutex},
+    sync::Mutex,
 };
 
 /// For each apply of one reconcile, the hash of its body and of the object's state after it.
-pub(crate) type Fingerprints = Mutex<BTreeSet<u64>>;
+/// They are sorted.
+pub(crate) type Fingerprints = Box<[u64]>;
 
 /// The applies of a reconcile, and those of the one before it.
 pub(crate) struct Repeats {
-    previous: BTreeSet<u64>,
-    current: Arc<Fingerprints>,
+    previous: Fingerprints,
+    current: Mutex<BTreeSet<u64>>,
     /// The version and the JSON of the reconciled object.
     version: u64,
     encode: Box<dyn Fn() -> serde_json::Result<Vec<u8>> + Send + Sync>,
@@ -37,34 +38,37 @@ pub(super) enum Part {
 pub(super) struct Apply<'a> {
     reconcile: &'a Reconcile,
     repeats: &'a Repeats,
-    location: Location,
+    location: &'a Location,
     body: DefaultHasher,
 }
 
 impl Repeats {
-    /// Takes the previous reconcile's applies from `record`, which then collects the new ones.
     pub(crate) fn new(
-        record: &Arc<Fingerprints>,
+        previous: Fingerprints,
         version: u64,
         encode: impl Fn() -> serde_json::Result<Vec<u8>> + Send + Sync + 'static,
     ) -> Self {
         Self {
-            previous: std::mem::take(&mut *lock(record)),
-            current: record.clone(),
+            previous,
+            current: Mutex::default(),
             version,
             encode: Box::new(encode),
         }
+    }
+
+    pub(super) fn current(&self) -> Fingerprints {
+        lock(&self.current).iter().copied().collect()
     }
 }
 
 impl Writer {
     /// Returns `None` unless this writer's controller skips repeated applies.
-    pub(super) fn repeatable(
-        &self,
-        target: &Target<'_>,
+    pub(super) fn repeatable<'a>(
+        &'a self,
+        target: &'a Target<'_>,
         part: Part,
         body: &Value,
-    ) -> Option<Apply<'_>> {
+    ) -> Option<Apply<'a>> {
         let reconcile = self.reconcile.as_deref()?;
         let repeats = reconcile.repeats.as_ref()?;
         let mut hasher = DefaultHasher::new();
@@ -81,9 +85,8 @@ impl Writer {
 impl Apply<'_> {
     /// Returns the cached object if the apply would not change it.
     pub(super) fn skip<K: Resource + 'static>(&self, caches: &Ownership) -> Option<K> {
-        let caches = caches.agreeing_caches(&self.location).into_iter();
-        let mut copies = caches.filter_map(|watch| watch.sink.copy(&self.location.key));
-        let cached = copies.find_map(|copy| copy.downcast::<K>().ok())?;
+        let mut copies = caches.agreeing_copies(self.location).into_iter();
+        let cached = copies.find_map(|it| it.copy().downcast::<K>().ok())?;
         self.try_skip(cached.meta()).then_some(*cached)
     }
 
@@ -95,7 +98,7 @@ impl Apply<'_> {
     ) -> Option<K> {
         let version = seen.resource_version.as_ref()?.parse();
         let is_reconciled = seen.uid == self.reconcile.uid && version == Ok(self.repeats.version);
-        let is_cached = !caches.agreeing_caches(&self.location).is_empty();
+        let is_cached = !caches.agreeing_copies(self.location).is_empty();
         if !is_reconciled || !is_cached || !self.try_skip(seen) {
             return None;
         }
@@ -113,14 +116,11 @@ impl Apply<'_> {
         let writes = &self.reconcile.writes;
         let fingerprint = self.fingerprint(&cached.uid, &cached.resource_version);
         // The cache may lack a write that this reconcile has made.
-        let mut collection = self.location.clone();
-        collection.key.name.clear();
-        let is_written =
-            writes.version_of(&self.location).is_some() || writes.version_of(&collection).is_some();
-        if is_written || !self.repeats.previous.contains(&fingerprint) {
+        let is_written = writes.has_written(self.location);
+        if is_written || self.repeats.previous.binary_search(&fingerprint).is_err() {
             return false;
         }
-        writes.want(&self.location);
+        writes.want(self.location);
         lock(&self.repeats.current).insert(fingerprint);
         true
     }

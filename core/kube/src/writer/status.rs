@@ -93,42 +93,56 @@ impl Writer {
         }
 
         tracing::debug!(kind = &*kind, object = ?key_of(object), "applying the status");
-        let reply = self.send_status(&target, meta, patch).await?;
-        apply.inspect(|it| it.remember(&reply.stored));
-        let stored: K = serde_json::from_str(&reply.text).map_err(Error::SerdeError)?;
+        let (reply, seen_version) = self.send_status(&target, meta, patch).await?;
+        let (object, stored) = reply.decode();
+        apply.inspect(|it| it.remember(&stored));
+        if let Some(version) = seen_version {
+            self.own_statuses(&stored.uid).remember(&stored, version);
+        }
+
+        let object: K = object?;
         if let Some(reconcile) = &self.reconcile
-            && stored.meta().uid == reconcile.uid
+            && stored.uid == reconcile.uid
         {
             reconcile
                 .status_version
-                .fetch_max(version_of(&stored), Relaxed);
+                .fetch_max(version_of(&object), Relaxed);
         }
-        Ok(stored)
+        Ok(object)
     }
 
+    fn own_statuses(&self, uid: &Option<String>) -> &OwnStatuses {
+        match &self.reconcile {
+            Some(reconcile) if reconcile.uid == *uid => &reconcile.own_statuses,
+            _ => &self.own_statuses,
+        }
+    }
+
+    /// Returns the reply, and the version on which the status rests, if there is one.
     #[compiled_once]
     async fn send_status(
         &self,
         target: &Target<'_>,
         seen: &ObjectMeta,
         mut patch: Value,
-    ) -> Result<Reply, Error> {
+    ) -> Result<(Reply, Option<String>), Error> {
         let seen_version = match &seen.resource_version {
             Some(version) => version.clone(),
-            None if seen.uid.is_none() => return target.apply_status(self.manager(), &patch).await,
+            None if seen.uid.is_none() => {
+                return Ok((target.apply_status(self.manager(), &patch).await?, None));
+            }
             None => version_in(&self.read_same(target, seen).await?).to_owned(),
         };
-        let base = self.own_statuses.latest(&seen.uid, &seen_version);
+        let base = self
+            .own_statuses(&seen.uid)
+            .latest(&seen.uid, &seen_version);
 
         let mut version = base.clone();
         let mut attempt = 1;
         loop {
             patch["metadata"]["resourceVersion"] = version.as_str().into();
             let conflict = match target.apply_status(self.manager(), &patch).await {
-                Ok(reply) => {
-                    self.own_statuses.remember(&reply.stored, seen_version);
-                    return Ok(reply);
-                }
+                Ok(reply) => return Ok((reply, Some(seen_version))),
                 Err(error) if is_conflict_of_object(&error) && attempt < MAX_ATTEMPTS => error,
                 Err(error) => return Err(error),
             };

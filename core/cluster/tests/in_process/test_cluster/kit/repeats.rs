@@ -212,3 +212,39 @@ fn controlled_by_finds_only_the_children_of_this_very_owner() {
         Ok(())
     });
 }
+
+/// There are enough objects for the controller to sweep its records while a cache is behind.
+#[test]
+fn each_of_many_objects_reads_its_own_writes_and_is_written_once() {
+    const SITES: usize = 150;
+
+    api_only().run(1, async |c| {
+        let watches = c.faults().on("watch", "configmaps").by("op");
+        watches.lag_watch(secs(2));
+        let _op = start(&c, |parts| {
+            let maps = parts.informers.all::<ConfigMap>();
+            let cached = maps.clone();
+            let checked = move |site: Arc<Site>, writer| {
+                let has_child = !cached.controlled_by(&*site).is_empty();
+                assert_eq!(has_child, site.status.is_some(), "{}", site.name_any());
+                publish(site, writer)
+            };
+            Controller::new("sites", parts, &parts.informers.all(), checked)
+                .owns(&maps)
+                .skips_repeated_applies()
+        })
+        .await?;
+
+        for number in 0..SITES {
+            c.apply_object(&site(&number.to_string(), "one")).await?;
+        }
+        c.sleep(secs(30)).await;
+
+        let requests = c.requests();
+        let writes = requests
+            .iter()
+            .filter(|it| it.actor == "op" && it.verb == "patch");
+        assert_eq!(writes.count(), 2 * SITES);
+        Ok(())
+    });
+}
