@@ -7,7 +7,7 @@ use super::{
     GROUP, PLURAL, Version,
     check::{self, Path, Place},
     json::Json,
-    printer_of, scale,
+    printer_of, scale, sort_content,
 };
 use crate::{
     extend::{Context, FieldMask, Resource, Strategy, Subresource},
@@ -65,6 +65,7 @@ impl Strategy for CustomStrategy {
         _: &mut Claims,
     ) -> Result<()> {
         complete_type(write, new)?;
+        sort_content(new);
         if let (Some(name), None) = (&self.definition, write.old)
             && cx
                 .view()

@@ -325,6 +325,7 @@ impl Resource {
             object.set(object.root(), "apiVersion", &version);
             if to.custom {
                 prune::coerce(to, object);
+                crate::custom::sort_content(object);
             } else {
                 body::complete(to, object, Validation::Ignore, &mut |_| {})
                     .map_err(Status::internal)?;

@@ -194,6 +194,7 @@ impl Call {
                     resource.stored.root,
                     &mut stored[0],
                 );
+                crate::custom::sort_content(&mut stored[0]);
             }
             Encoded::new(&resource.collection, &key, &stored[0])
         };

@@ -503,3 +503,48 @@ async fn malformed_embedded_metadata_is_rejected_on_write_and_dropped_on_read() 
         json!({"name": "n"})
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn keys_of_a_custom_object_are_sorted_with_their_defaults_and_after_a_patch() {
+    let api = simulated().await;
+    let properties = json!({
+        "a": {"type": "integer", "default": 1},
+        "b": {"type": "string"},
+        "z": {"type": "array", "items": {"type": "object", "additionalProperties": {"type": "integer"}}},
+    });
+    install(
+        &api,
+        with_spec(json!({"type": "object", "properties": properties})),
+    )
+    .await;
+    let created = r#"{"apiVersion":"example.com/v1","kind":"Foo",
+        "metadata":{"name":"a","labels":{"y":"","x":""}},"spec":{"z":[{"n":1,"m":2}]}}"#;
+    let media = [("content-type", "application/json")];
+    send(&api, &format!("POST {FOOS}"), &media, created).await;
+
+    let patch = json!({"spec": {"b": "new"}});
+    let response = attempt(&api, &format!("PATCH {FOOS}/a"), &patch).await;
+
+    let text = String::from_utf8_lossy(response.body());
+    assert!(
+        text.contains(r#""spec":{"a":1,"b":"new","z":[{"m":2,"n":1}]}"#),
+        "{text}"
+    );
+    assert!(text.contains(r#""labels":{"x":"","y":""}"#), "{text}");
+
+    // This default is added when the object is read.
+    let mut schema = json!({"type": "object", "properties": properties});
+    schema["properties"]["c"] = json!({"type": "integer", "default": 3});
+    let patch = json!({"spec": {"versions": with_spec(schema)["spec"]["versions"]}});
+    attempt(
+        &api,
+        &format!("PATCH {DEFINITIONS}/foos.example.com"),
+        &patch,
+    )
+    .await;
+    settle(&api).await;
+
+    let response = send(&api, &format!("GET {FOOS}/a"), &[], "").await;
+    let text = String::from_utf8_lossy(response.body());
+    assert!(text.contains(r#""b":"new","c":3,"z""#), "{text}");
+}

@@ -147,6 +147,29 @@ impl Tree {
         self.replace_parsed(at, &text::to_utf8(json), Mode::Fragment)
     }
 
+    /// Sorts the fields of each object in a node by their names. If any of them moves, the node's
+    /// descendants get new IDs.
+    ///
+    /// # Errors
+    /// If edits have nested the node too deeply; then nothing changes.
+    #[doc(hidden)]
+    pub fn sort_fields(&mut self, at: NodeId) -> Result<(), SyntaxError> {
+        if self.is_sorted(at) {
+            return Ok(());
+        }
+        let mut json = String::new();
+        self.push_sorted(at, &mut json);
+        self.replace_parsed(at, &json, Mode::Fragment)
+    }
+
+    fn is_sorted(&self, at: NodeId) -> bool {
+        self.fields(at).map(|(name, _)| name).is_sorted()
+            && self
+                .members(at)
+                .chain(self.items(at))
+                .all(|it| self.is_sorted(it))
+    }
+
     /// Runs [`set_json`](Self::set_json) on a string.
     pub(crate) fn set_text(
         &mut self,
