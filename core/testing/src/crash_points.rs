@@ -4,6 +4,7 @@ mod diff;
 mod end_state;
 mod masks;
 mod offsets;
+mod readiness;
 mod revisions;
 mod rollouts;
 mod variation;
@@ -216,7 +217,7 @@ impl Builder {
                 let plan = Plan {
                     seed: builder.crash_seed(),
                     crash: crash.cloned(),
-                    extra_time: TAIL * 2 + rest,
+                    extra_time: TAIL * 2 + rest + readiness::limit(builder.run.pace) * 2,
                     transcript,
                 };
                 builder.execute(plan, async move |c: TestCluster| {
@@ -341,7 +342,7 @@ pub(super) async fn conclude<T>(
         }
         points.extend(crash_points(process, ledger.writes.iter(), polls)?);
     }
-    cluster.env().sleep(rest).await;
+    readiness::rest_once_ready(cluster, rest).await?;
     Ok(Trial {
         points,
         ..Trial::read(cluster, returned).await?

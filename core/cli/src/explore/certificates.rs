@@ -3,16 +3,17 @@
 //!
 //! Source: cert-manager's `pkg/controller/cainjector`.
 
-use super::{object::Object, scenario::Scenario};
+use super::{object::Object, scenario::Scenario, workload::Written};
 use k8s_openapi::ByteString;
 use luthier_testing::{Result, TestCluster};
 use serde_json::{Value, json};
 
 pub(super) const GROUP: &str = "cert-manager.io";
-const INJECTION_ANNOTATIONS: [&str; 2] = [
-    "cert-manager.io/inject-ca-from",
-    "cert-manager.io/inject-ca-from-secret",
-];
+const INJECT_FROM_CERTIFICATE: &str = "cert-manager.io/inject-ca-from";
+const INJECT_FROM_SECRET: &str = "cert-manager.io/inject-ca-from-secret";
+const ALLOW_INJECTION: &str = "cert-manager.io/allow-direct-injection";
+/// The empty bundles that manifests hold until one is injected. Kubebuilder has scaffolded a newline.
+const PLACEHOLDER_BUNDLES: [&str; 2] = ["", "Cg=="];
 
 /// Returns a Certificate for the Secret that the operator mounts for its webhooks, if nothing else
 /// provides that. A project that is meant for the Operator Lifecycle Manager leaves it to that.
@@ -48,7 +49,7 @@ pub(super) fn secret_for(
     namespace: &str,
 ) -> Result<Option<Object>> {
     let name = object.text("/spec/secretName");
-    if object.group() != GROUP || object.kind() != "Certificate" || name.is_empty() {
+    if !is_certificate(object) || name.is_empty() {
         return Ok(None);
     }
     let hosts = object
@@ -79,13 +80,47 @@ pub(super) fn secret_for(
     Ok(Some(secret))
 }
 
-/// Sets each `caBundle` of `object`, if an annotation asks for that. With `fills_gaps`, it also sets
-/// those that are missing.
-pub(super) fn inject_authority(cluster: &TestCluster, object: &mut Value, fills_gaps: bool) {
+/// Returns whether an annotation of `object` names a Certificate that the run issues, or the Secret
+/// of one if that allows it.
+pub(super) fn asks_for_authority(scenario: &Scenario, object: &Value) -> bool {
     let annotations = &object["metadata"]["annotations"];
-    let is_asked = INJECTION_ANNOTATIONS
-        .iter()
-        .any(|key| annotations[key].is_string());
+    let allows = |metadata: &Value| metadata["annotations"][ALLOW_INJECTION] == "true";
+    let is_allowed_by_placeholder = || {
+        scenario.written().any(|it| {
+            let path = format!("{}/{}", it.namespace, it.object.name());
+            it.object.kind() == "Secret"
+                && annotations[INJECT_FROM_SECRET] == path
+                && allows(&it.object.value["metadata"])
+        })
+    };
+
+    let mut certificates = scenario.written().filter(|it| is_certificate(it.object));
+    certificates.any(
+        |Written {
+             object, namespace, ..
+         }| {
+            let secret = object.text("/spec/secretName");
+            annotations[INJECT_FROM_CERTIFICATE] == format!("{namespace}/{}", object.name())
+                || annotations[INJECT_FROM_SECRET] == format!("{namespace}/{secret}")
+                    && (allows(&object.value["spec"]["secretTemplate"])
+                        || is_allowed_by_placeholder())
+        },
+    )
+}
+
+fn is_certificate(object: &Object) -> bool {
+    object.group() == GROUP && object.kind() == "Certificate"
+}
+
+/// Sets each `caBundle` of `object`, if it [asks for that](asks_for_authority). With `fills_gaps`,
+/// it also sets those that are missing.
+pub(super) fn inject_authority(
+    cluster: &TestCluster,
+    scenario: &Scenario,
+    object: &mut Value,
+    fills_gaps: bool,
+) {
+    let is_asked = asks_for_authority(scenario, object);
     let holders = match object["kind"].as_str().unwrap_or_default() {
         "APIService" => Vec::from_iter(object.get_mut("spec")),
         "CustomResourceDefinition" => {
@@ -101,7 +136,8 @@ pub(super) fn inject_authority(cluster: &TestCluster, object: &mut Value, fills_
     };
     let bundle = ByteString(cluster.authority_pem().into());
     for holder in holders.into_iter().filter(|it| it.is_object()) {
-        if is_asked || fills_gaps && holder["caBundle"].is_null() && holder["service"].is_object() {
+        let is_missing = PLACEHOLDER_BUNDLES.contains(&holder["caBundle"].as_str().unwrap_or(""));
+        if is_asked || fills_gaps && is_missing && holder["service"].is_object() {
             holder["caBundle"] = json!(bundle);
         }
     }

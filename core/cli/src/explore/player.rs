@@ -208,7 +208,7 @@ impl<'a> Player<'a> {
             let mut manifests = source.manifests.clone();
             manifests.retain(|object| !scenario.leaves_out(object) && !is_custom(object));
             for object in manifests.objects_mut() {
-                certificates::inject_authority(self.cluster, object, stand_in.is_some());
+                certificates::inject_authority(self.cluster, scenario, object, stand_in.is_some());
             }
             self.cluster.apply_manifests(&manifests).await?;
         }
@@ -240,7 +240,12 @@ impl<'a> Player<'a> {
             self.issue_certificate(object, settings.namespace()).await?;
             if !self.is_left_out(&object.value) {
                 let mut object = object.clone();
-                certificates::inject_authority(self.cluster, &mut object.value, false);
+                certificates::inject_authority(
+                    self.cluster,
+                    self.scenario,
+                    &mut object.value,
+                    false,
+                );
                 self.reach(Goal::Written(&object)).await?;
             }
         }

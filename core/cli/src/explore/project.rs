@@ -29,6 +29,8 @@ pub(super) const MIN_RUNS: usize = 12;
 pub(super) const ADVICE: &str = "If a sample is at fault, write the scenarios out with --write-scenarios, \
     and edit them. If the manager needs other definitions or objects, add them with --install.";
 
+const OWN_INSTALLATION: &str = "If the project's Makefile writes that file, make it first. Otherwise \
+    write a scenario whose `install` names the project's manifests.";
 const INSTALLATION: &str = "config/default";
 const SAMPLES: &str = "config/samples";
 const UNDEFINED: &str = "`make manifests` generates the definitions";
@@ -85,7 +87,11 @@ impl Project {
         let mut source = Source::new(FILE_NAME.to_owned(), self.folder.join(INSTALLATION));
         let missing = GENERATED.iter().filter(|it| !self.folder.join(it).exists());
         let missing = Vec::from_iter(missing.copied());
-        if !missing.is_empty() {
+        if !has_kustomization(&source.path) {
+            source.advice = Some(format!(
+                "{INSTALLATION} has no kustomization.yaml. {OWN_INSTALLATION}"
+            ));
+        } else if !missing.is_empty() {
             let missing = missing.join(", ");
             source.advice = Some(format!("`make manifests` generates {missing}"));
         }
@@ -195,6 +201,11 @@ pub(super) fn leave_out(scenario: &mut Scenario, refused: &[(Object, String)]) -
     let notes = reasons.map(|why| format!("a refused sample is not tested: {why}"));
     scenario.notes.extend(notes);
     Ok(())
+}
+
+fn has_kustomization(folder: &Path) -> bool {
+    let names = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
+    names.iter().any(|name| folder.join(name).is_file())
 }
 
 fn read_samples(folder: &Path, problems: &Problems) -> Vec<Object> {

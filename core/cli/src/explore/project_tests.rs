@@ -1,7 +1,7 @@
 //! Tests of the scenarios that a kubebuilder project gets.
 
 use super::{
-    certificates::missing_certificate,
+    certificates::{asks_for_authority, missing_certificate},
     export,
     input_tests::{flags, read, write_files},
     scenario::{Scenario, read_all},
@@ -228,4 +228,48 @@ fn secret_for_webhooks_is_issued_only_if_no_manifest_provides_it() {
     let secret = "{ apiVersion: v1, kind: Secret, metadata: { name: webhook, namespace: system } }";
     let provided = with(&[("config/default/secret.yaml", secret)]).unwrap();
     assert!(missing_certificate(&provided[0]).is_none());
+}
+
+#[test]
+fn installation_that_cannot_be_read_and_has_no_kustomization_is_named_as_such() {
+    let patch = ("config/default/patch.yaml", "- { op: remove, path: /spec }");
+    let error = with(&[patch]).err().unwrap();
+    assert!(
+        error.contains("config/default has no kustomization.yaml"),
+        "{error}"
+    );
+    assert!(!error.contains("make manifests"), "{error}");
+}
+
+#[test]
+fn deployment_with_the_scaffolds_name_is_the_operator_among_equals() {
+    let second = MANAGER.replacen("name: manager", "name: shop-controller-manager", 1);
+    let scenario = &with(&[("config/default/second.yaml", &second)]).unwrap()[0];
+
+    let workload = scenario.workload.as_ref().unwrap();
+    assert_eq!(workload.reference.name(), "shop-controller-manager");
+    assert_eq!(scenario.companions[0].reference.name(), "manager");
+}
+
+#[test]
+fn authority_is_injected_only_from_what_the_run_issues() {
+    let certificate = "{ apiVersion: cert-manager.io/v1, kind: Certificate,
+        metadata: { name: serving, namespace: system }, spec: { secretName: webhook,
+        secretTemplate: { annotations: { cert-manager.io/allow-direct-injection: 'true' } } } }
+---
+{ apiVersion: cert-manager.io/v1, kind: Certificate, metadata: { name: other, namespace: system }, spec: { secretName: closed } }";
+    let scenario = &with(&[("config/default/tls.yaml", certificate)]).unwrap()[0];
+
+    for (key, value, is_asked) in [
+        ("inject-ca-from", "system/serving", true),
+        ("inject-ca-from", "default/serving", false),
+        ("inject-ca-from", "system/webhook", false),
+        ("inject-ca-from-secret", "system/webhook", true),
+        ("inject-ca-from-secret", "system/serving", false),
+        ("inject-ca-from-secret", "system/closed", false),
+    ] {
+        let annotations = json!({ format!("cert-manager.io/{key}"): value });
+        let object = json!({ "metadata": { "annotations": annotations } });
+        assert_eq!(asks_for_authority(scenario, &object), is_asked, "{object}");
+    }
 }

@@ -181,6 +181,10 @@ fn choose_object<'a>(
             });
             prefer(&mut found, |it| it.runs(program));
             prefer(&mut found, |it| it.has_rights(all));
+            // Kubebuilder and the Operator SDK use this name, after the project's prefix.
+            prefer(&mut found, |it| {
+                it.object.name().ends_with("controller-manager")
+            });
         }
     }
     if found.len() > 1 {

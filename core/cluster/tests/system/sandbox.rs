@@ -29,8 +29,8 @@ def dial(address, family=AF_INET):
     s = socket(family)
     s.connect(address)
     return s
-def create(name, path='api/v1/namespaces/default/configmaps', more=''):
-    body = '{"metadata":{"name":"%s"}%s}' % (name, more)
+def create(name, path='api/v1/namespaces/default/configmaps', more='', metadata=''):
+    body = '{"metadata":{"name":"%s"%s}%s}' % (name, metadata, more)
     s = dial(('kubernetes.default.svc', 80))
     head = f'POST /{path} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {len(body)}'
     s.sendall(f'{head}\r\n\r\n{body}'.encode())
@@ -191,6 +191,29 @@ create('lock', 'apis/coordination.k8s.io/v1/namespaces/default/leases', ',"spec"
 
         op.restart();
         c.until::<Lease>("lock", |lease| !is_held(lease))
+            .await
+            .map(drop)
+    });
+}
+
+#[test]
+fn older_lock_of_a_killed_program_is_free_at_its_next_start() {
+    const SCRIPT: &str = r#"
+import json
+record = json.dumps(json.dumps({"holderIdentity": "a", "leaseDurationSeconds": 15}))
+create('lock', metadata=',"annotations":{"control-plane.alpha.kubernetes.io/leader":%s}' % record)
+"#;
+    real_time().run(1, async |c| {
+        let is_held = |lock: &ConfigMap| {
+            let mut records = lock.metadata.annotations.iter().flatten();
+            records.any(|(_, record)| record.contains(r#""a""#))
+        };
+        let op = python(&c, "op", SCRIPT, &[]);
+        until_done(&c, "op").await?;
+        c.until::<ConfigMap>("lock", is_held).await?;
+
+        op.restart();
+        c.until::<ConfigMap>("lock", |lock| !is_held(lock))
             .await
             .map(drop)
     });

@@ -264,8 +264,8 @@ fn normalize(value: Value, generation: &Value, masks: &Masks) -> Value {
     }
 }
 
-/// Sorts a line of JSON, such as the copy of a spec in an annotation. The API keeps keys in the
-/// order in which they were written, where that of Kubernetes sorts them.
+/// Sorts a line of JSON, such as the copy of a ConfigMap in an annotation. The API keeps the keys of
+/// built-in objects in the order in which they were written, where that of Kubernetes sorts them.
 fn with_sorted_keys(text: String) -> String {
     let is_line = text.starts_with('{') && text.lines().count() == 1;
     match is_line.then(|| serde_json::from_str::<Value>(&text)) {

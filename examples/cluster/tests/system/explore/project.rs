@@ -53,7 +53,7 @@ webhooks:
 - name: sites.example.com
   admissionReviewVersions: [v1]
   sideEffects: None
-  clientConfig: { service: { name: hooks, namespace: system } }
+  clientConfig: { caBundle: Cg==, service: { name: hooks, namespace: system } }
   rules: [{ apiGroups: [example.com], apiVersions: [v1], operations: [CREATE], resources: [sites] }]
 ---
 { apiVersion: monitoring.coreos.com/v1, kind: ServiceMonitor, metadata: { name: manager, namespace: system } }";

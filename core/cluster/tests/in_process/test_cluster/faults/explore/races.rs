@@ -6,7 +6,10 @@ use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, Patch, PatchParams};
 use luthier::testing::{Disturbance, FailureKind, Identity, Result, TestCluster, secs};
-use std::future::pending;
+use std::{
+    future::pending,
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+};
 
 /// Stores a random token, and then the name of each of `workers` in one field, all at once.
 async fn race(c: TestCluster, workers: usize) -> Result {
@@ -65,4 +68,23 @@ fn value_that_repeats_in_real_time_is_not_taken_for_random() {
         report.varying_fields(),
         ["ConfigMap default/token: /data/key"]
     );
+}
+
+#[test]
+fn run_in_real_time_does_not_end_before_the_first_probe_of_a_pod() {
+    // Without a wait, some of these runs would end before their probe, and some after it.
+    let runs = AtomicU32::new(0);
+    let scenario = async move |c: TestCluster| {
+        let delay = secs(2 + 6 * u64::from(runs.fetch_add(1, Relaxed) % 2));
+        c.image("web").ready_after(delay);
+        c.apply_yaml(
+            "{ apiVersion: v1, kind: Pod, metadata: { name: web }, spec: { containers: [
+                { name: web, image: web, readinessProbe: { exec: { command: [check] }, periodSeconds: 1 } }] } }",
+        )
+        .await?;
+        race(c, 1).await
+    };
+
+    let cluster = TestCluster::builder().with_real_time(secs(20));
+    assert_eq!(cluster.each_crash_point(scenario).len(), 4);
 }
