@@ -55,9 +55,20 @@ impl Variation {
             .extend(one.replaced.union(&other.replaced).cloned());
         self.learn_names(one.objects(), other.objects());
 
-        let found = one.all_differences(other, Rollouts::Ignored, self);
-        for difference in &found {
-            self.maps.extend(rekeyed_map(difference, &found));
+        // The record of a rollout repeats the random parts of its workload, such as the name.
+        for rollouts in [Rollouts::Ignored, Rollouts::Compared] {
+            let found = one.all_differences(other, rollouts, self);
+            self.learn_values([one, other], &found);
+        }
+    }
+
+    fn learn_values<T: PartialEq + Debug>(
+        &mut self,
+        [one, other]: [&Trial<T>; 2],
+        found: &[Difference],
+    ) {
+        for difference in found {
+            self.maps.extend(rekeyed_map(difference, found));
             let is_random = if difference.is_of_result() {
                 difference.lines.is_some() && differ_randomly(&one.result(), &other.result())
             } else {

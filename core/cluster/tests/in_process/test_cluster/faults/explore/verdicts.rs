@@ -5,7 +5,7 @@ use super::{
     api_only, assert_failure, assert_reports, impatient, names,
 };
 use crate::test_cluster::fixtures::config_map;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::{apps::v1::Deployment, core::v1::ConfigMap};
 use kube::{
     Api, Client,
     api::{ListParams, Patch, PatchParams},
@@ -149,6 +149,40 @@ async fn write_random_file(env: Env, client: Client) {
             pending::<()>().await;
         }
     }
+}
+
+/// Creates a Deployment with a random name, unless there is one.
+async fn deploy_worker(env: Env, client: Client) -> Result {
+    let deployments = Api::<Deployment>::default_namespaced(client);
+    if deployments
+        .list(&ListParams::default())
+        .await?
+        .items
+        .is_empty()
+    {
+        let labels = json!({ "app": "worker" });
+        let worker = serde_json::from_value(json!({
+            "metadata": { "name": format!("worker-{:x}", env.rng("name").next_u64()) },
+            "spec": {
+                "selector": { "matchLabels": labels },
+                "template": {
+                    "metadata": { "labels": labels },
+                    "spec": { "containers": [{ "name": "main", "image": "worker" }] },
+                },
+            },
+        }))?;
+        deployments.create(&Default::default(), &worker).await?;
+    }
+    pending().await
+}
+
+#[test]
+fn random_name_of_a_deployment_is_ignored_in_the_record_of_its_rollout() {
+    let points = TestCluster::builder().each_crash_point(async |c| {
+        c.process_with_env("op", Identity::admin(), deploy_worker);
+        Ok(())
+    });
+    assert_eq!(points.len(), 2);
 }
 
 #[test]
