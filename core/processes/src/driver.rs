@@ -120,14 +120,16 @@ impl<W> Processes<W> {
 
     fn adopt(env: &Env, directory: &Path) -> io::Result<Self> {
         let directory = std::path::absolute(directory)?;
+        let runs_dir = directory.join("runs");
+        let logs = Logs::new(directory.join("logs"), |id| runs_dir.join(id).exists())?;
         let driver = Self {
             env: env.clone(),
             supervisor: None,
             inherited: Variables::harmless(),
             serves_exec: false,
-            runs_dir: directory.join("runs"),
+            runs_dir,
             runs: Arc::default(),
-            logs: Logs::new(directory.join("logs"))?,
+            logs,
             places: Places(directory.join("places")),
             changed: Arc::default(),
             spec: PhantomData,
@@ -193,6 +195,7 @@ impl<W> Processes<W> {
             }
             Err(error) => {
                 luthier_fstree::remove(self.run_dir(id).0)?;
+                self.logs.retire(id)?;
                 Err(format!("cannot start a supervisor: {error}").into())
             }
         }
@@ -318,12 +321,10 @@ impl<W: ProcessSpec> Driver<W> for Processes<W> {
 
         // A run can leave any number of files, so another thread removes them.
         let directory = self.run_dir(id);
-        let runs_dir = self.runs_dir.clone();
         let logs = self.logs.clone();
         let id_of_log = id.to_owned();
         let remove = move || {
-            logs.mark_ended(&id_of_log);
-            logs.prune(|id| runs_dir.join(id).exists())?;
+            logs.retire(&id_of_log)?;
             luthier_fstree::remove(directory.0)
         };
         self.env.blocking(remove).await??;

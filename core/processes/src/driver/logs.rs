@@ -3,15 +3,17 @@
 use super::writes::Writes;
 use crate::run_dir::create_private;
 use luthier_containers::logs::LogOptions;
-use luthier_env::{Cancel, Env};
+use luthier_env::{Cancel, Env, lock};
 use luthier_orchestrator::fleet::Stream;
 use nix::sys::{stat::futimens, time::TimeSpec};
 use std::{
-    ffi::OsStr,
+    collections::VecDeque,
+    ffi::{OsStr, OsString},
     fs::File,
     io::{self, Seek, SeekFrom},
     os::unix::fs::FileExt,
     path::PathBuf,
+    sync::{Arc, Mutex},
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Take};
 
@@ -20,16 +22,35 @@ const SCAN_BYTES: u64 = 32 << 10;
 
 /// A directory with a file for each run.
 #[derive(Clone, Debug)]
-pub(super) struct Logs(PathBuf);
+pub(super) struct Logs {
+    directory: PathBuf,
+    /// The runs that have ended and still have a log, the oldest first.
+    ended: Arc<Mutex<VecDeque<OsString>>>,
+}
 
 impl Logs {
-    pub(super) fn new(directory: PathBuf) -> io::Result<Self> {
+    /// Opens the directory. A log that `is_in_use` rejects is one of a run that has ended.
+    pub(super) fn new(directory: PathBuf, is_in_use: impl Fn(&OsStr) -> bool) -> io::Result<Self> {
         create_private(&directory)?;
-        Ok(Self(directory))
+        let mut ended = Vec::from_iter(luthier_fstree::names(&directory)?);
+        ended.retain(|id| !is_in_use(id));
+        ended.sort_by_cached_key(|id| {
+            directory
+                .join(id)
+                .metadata()
+                .and_then(|it| it.modified())
+                .ok()
+        });
+        Ok(Self {
+            directory,
+            ended: Arc::new(Mutex::new(ended.into())),
+        })
     }
 
     pub(super) fn create(&self, id: &str) -> io::Result<File> {
-        File::create(self.0.join(id))
+        // A start that has failed is repeated under the same ID.
+        lock(&self.ended).retain(|other| other != id);
+        File::create(self.directory.join(id))
     }
 
     /// Returns a part of the log. It can be followed until `ended` is triggered, if there is a run.
@@ -41,7 +62,7 @@ impl Logs {
         ended: Option<Cancel>,
     ) -> io::Result<Stream> {
         refuse_unsupported(options)?;
-        let path = self.0.join(id);
+        let path = self.directory.join(id);
         let mut file = File::open(&path)?;
         if let Some(lines) = options.tail {
             file.seek(SeekFrom::Start(start_of_tail(&file, lines)?))?;
@@ -65,26 +86,24 @@ impl Logs {
         Ok(Stream::new(tokio::io::join(stream, tokio::io::sink())))
     }
 
-    /// Makes the log of a run that has long been silent the last to be pruned.
-    pub(super) fn mark_ended(&self, id: &str) {
-        // A run may have no log, and a failure only changes the order.
-        if let Ok(log) = File::open(self.0.join(id)) {
-            let _ = futimens(&log, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW);
+    /// Records that a run has ended, and removes the oldest logs of such runs.
+    pub(super) fn retire(&self, id: &str) -> io::Result<()> {
+        // The next start of the agent takes the order from this time. A failure only changes that.
+        match File::open(self.directory.join(id)) {
+            Ok(log) => _ = futimens(&log, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(_) => {}
         }
-    }
 
-    /// Removes the oldest logs of the runs that have ended.
-    pub(super) fn prune(&self, is_in_use: impl Fn(&OsStr) -> bool) -> io::Result<()> {
-        let ids = luthier_fstree::names(&self.0)?.into_iter();
-        let mut ended = Vec::from_iter(ids.filter(|id| !is_in_use(id)).map(|id| self.0.join(id)));
-
-        // The stop of another run may remove a file meanwhile, which then sorts first.
-        ended.sort_by_cached_key(|path| path.metadata().and_then(|it| it.modified()).ok());
-        ended
-            .iter()
-            .rev()
-            .skip(MAX_ENDED_LOGS)
-            .try_for_each(luthier_fstree::remove)
+        let mut ended = lock(&self.ended);
+        ended.retain(|other| other != id);
+        ended.push_back(id.into());
+        while ended.len() > MAX_ENDED_LOGS
+            && let Some(oldest) = ended.pop_front()
+        {
+            luthier_fstree::remove(self.directory.join(oldest))?;
+        }
+        Ok(())
     }
 }
 

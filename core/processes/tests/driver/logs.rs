@@ -4,7 +4,10 @@ use crate::{Host, RUN, exit_code, shell, text_of};
 use luthier_containers::logs::{LogOptions, OutputStream};
 use luthier_env::WallTime;
 use luthier_orchestrator::fleet::{Driver, RunRequest};
-use std::fs;
+use std::{
+    fs,
+    time::{Duration, UNIX_EPOCH},
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 #[tokio::test]
@@ -66,5 +69,36 @@ async fn options_that_need_times_or_separate_streams_are_refused_by_name() {
         let request = RunRequest::Logs(options).into();
         let error = driver.open(RUN, request).await.unwrap_err();
         assert!(error.to_string().contains(name), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn logs_of_the_last_hundred_ended_runs_are_kept_across_a_restart() {
+    let host = Host::new();
+    let logs = host.directory.path().join("logs");
+    let live = host.driver();
+    live.start(RUN, &shell("true")).await.unwrap();
+    exit_code(&live).await;
+    for number in 0..100 {
+        let log = fs::File::create(logs.join(format!("old-{number}"))).unwrap();
+        log.set_modified(UNIX_EPOCH + Duration::from_secs(100 - number))
+            .unwrap();
+    }
+
+    let driver = host.driver();
+    driver.start("next", &shell("true")).await.unwrap();
+    for id in ["next", "next", "never-started"] {
+        driver.stop(id).await.unwrap();
+    }
+
+    // The first run has not been stopped, so its log does not count.
+    assert_eq!(fs::read_dir(&logs).unwrap().count(), 101);
+    for (id, exists) in [
+        (RUN, true),
+        ("next", true),
+        ("old-98", true),
+        ("old-99", false),
+    ] {
+        assert_eq!(logs.join(id).exists(), exists, "{id}");
     }
 }
