@@ -26,7 +26,7 @@ use crate::{
     },
     scheduling::{Restraint, Rules},
 };
-use candidacy::Candidacy;
+use candidacy::{Candidacy, end_earlier_term};
 use eviction::Eviction;
 use futures::future::join;
 use gangs::Gangs;
@@ -83,6 +83,18 @@ pub(super) fn campaign<W: Spec>(
     let elector = elector.map_err(Error::store)?;
 
     let readiness = Readiness::runner(env, &mirrors).run(stop.clone());
+    let inheritance = {
+        let store = store.clone();
+        let servers = mirrors.servers.clone();
+        let address = address.to_owned();
+        let stopped = stop.cancelled();
+        async move {
+            luthier_env::select! {
+                () = stopped => {}
+                () = end_earlier_term(&*store, &servers, &address) => {}
+            }
+        }
+    };
     let (own, store) = (env.clone(), store.clone());
     let loops = move |term: &Leadership| {
         let mut runner = Runner::new(own.clone());
@@ -114,6 +126,10 @@ pub(super) fn campaign<W: Spec>(
     };
     let terms = lead(env.clone(), elector, stop.clone(), loops);
     Ok(env.spawn("fleet leadership", async move {
+        let terms = async {
+            inheritance.await;
+            terms.await
+        };
         drop(join(terms, readiness).await);
     }))
 }

@@ -201,3 +201,20 @@ fn agent_whose_driver_cannot_list_is_unhealthy_and_gets_no_work() {
         assert!(failure.contains("no hypervisor"), "{failure}");
     });
 }
+
+#[test]
+fn restarted_leader_schedules_without_waiting_for_the_lease_of_its_last_term() {
+    simulate(async |world| {
+        world.agent("a", &Host::new(&world.sim.env)).detach();
+        world.run("old", &job("web")).await;
+
+        let killed = world.sim.env.now();
+        let restarted = Server::builder::<Job>(&world.machines.boot("server"), FIRST);
+        let _restarted = restarted.start().await.unwrap();
+        world.run("new", &job("web")).await;
+
+        let waited = world.sim.env.now() - killed;
+        assert!(waited < Duration::from_secs(3), "{waited:?}");
+        assert_eq!(world.get("old").await.runs, 1);
+    });
+}
