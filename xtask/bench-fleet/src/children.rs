@@ -9,6 +9,7 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use luthier_env::Env;
 use luthier_lab::Outcome;
 use luthier_orchestrator::fleet::{Agent, Machine, Role, Server, WorkQueue};
+use luthier_processes::Processes;
 use luthier_program::Program;
 use luthier_sched::{
     Framework, TieBreak,
@@ -97,6 +98,19 @@ pub(crate) async fn agents(
 
     println!("{READY}");
     let Err(error) = agents.next().await.ok_or("there are no agents")??;
+    Err(error.into())
+}
+
+/// Runs one agent whose jobs are processes, until it fails.
+pub(crate) async fn processes(env: &Env, directory: &str, address: &str, slots: i64) -> Outcome {
+    set_pdeathsig(Signal::SIGKILL)?;
+    let token = std::env::var(TOKEN_VARIABLE)?;
+    let machine = Machine::real(env, directory);
+    let driver = Processes::<Job>::new(env, Path::new(directory).join("jobs"))?;
+    let agent = Agent::new(&machine, "agent", Job::resources(slots), driver);
+
+    println!("{READY}");
+    let Err(error) = agent.run(address, &token).await;
     Err(error.into())
 }
 

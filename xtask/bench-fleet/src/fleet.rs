@@ -32,6 +32,7 @@ const PORTS: Range<u16> = 20_000..32_000;
 pub(crate) struct Fleet {
     env: Env,
     address: String,
+    agent_token: String,
     queues: Option<Queues>,
     clients: Vec<Client<Job>>,
     agents: Vec<Daemon>,
@@ -54,6 +55,27 @@ impl Fleet {
         slots: usize,
         queues: Option<Queues>,
     ) -> Outcome<Self> {
+        let mut fleet = Self::start_server(env, queues)?;
+        for first in (0..agents).step_by(AGENTS_PER_PROCESS) {
+            let end = agents.min(first + AGENTS_PER_PROCESS);
+            let directory = fleet.agent_directory.path().to_owned();
+            fleet.start_agents("child-agents", &directory, &[first, end, slots])?;
+        }
+        fleet.until_live(env, agents).await?;
+        Ok(fleet)
+    }
+
+    /// Returns once one agent is live, which runs up to `slots` jobs as processes. Its files are on
+    /// the server's disk, since it syncs the outcome of each.
+    pub(crate) async fn start_with_processes(env: &Env, slots: usize) -> Outcome<Self> {
+        let mut fleet = Self::start_server(env, None)?;
+        let directory = fleet.directory.path().join("agent");
+        fleet.start_agents("child-processes", &directory, &[slots])?;
+        fleet.until_live(env, 1).await?;
+        Ok(fleet)
+    }
+
+    fn start_server(env: &Env, queues: Option<Queues>) -> Outcome<Self> {
         let directory = tempfile::tempdir_in("/var/tmp")?;
         let address = free_address()?;
         let server = start_server(directory.path(), &address, queues)?;
@@ -66,25 +88,17 @@ impl Fleet {
         let machine = Machine::real(env, directory.path());
         let clients = (0..CLIENTS).map(|_| Client::new(&machine, &address, client_token));
 
-        let mut fleet = Self {
+        Ok(Self {
             env: env.clone(),
             clients: clients.collect::<Result<_, _>>()?,
             address,
+            agent_token: agent_token.to_owned(),
             queues,
             agents: vec![],
             server,
             directory,
             agent_directory: tempfile::tempdir_in("/dev/shm")?,
-        };
-        for first in (0..agents).step_by(AGENTS_PER_PROCESS) {
-            fleet.start_agents(
-                first..agents.min(first + AGENTS_PER_PROCESS),
-                slots,
-                agent_token,
-            )?;
-        }
-        fleet.until_live(env, agents).await?;
-        Ok(fleet)
+        })
     }
 
     pub(crate) fn client(&self) -> &Client<Job> {
@@ -138,6 +152,12 @@ impl Fleet {
             .await
     }
 
+    /// Acts like [`create`](Self::create), with many works in each request.
+    pub(crate) async fn create_in_batches(&self, numbers: Range<usize>, job: &Job) -> Outcome {
+        let works = numbers.map(|number| (work_name(number), job.clone()));
+        self.create_all(&Vec::from_iter(works)).await
+    }
+
     /// Creates `works` in batches, and roughly in their order.
     pub(crate) async fn create_all(&self, works: &[(String, Job)]) -> Outcome {
         let batches = stream::iter(works.chunks(BATCH_WORKS).enumerate());
@@ -181,13 +201,12 @@ impl Fleet {
         })
     }
 
-    fn start_agents(&mut self, numbers: Range<usize>, slots: usize, token: &str) -> Outcome {
-        let directory = self.agent_directory.path();
-        let mut command = child("child-agents", directory, &self.address)?;
-        command.args([numbers.start, numbers.end, slots].map(|number| number.to_string()));
-        command.env(TOKEN_VARIABLE, token);
+    fn start_agents(&mut self, role: &str, directory: &Path, numbers: &[usize]) -> Outcome {
+        let mut command = child(role, directory, &self.address)?;
+        command.args(numbers.iter().map(usize::to_string));
+        command.env(TOKEN_VARIABLE, &self.agent_token);
 
-        let log = directory.join(format!("{}.log", numbers.start));
+        let log = (self.agent_directory.path()).join(format!("{}.log", self.agents.len()));
         self.agents.push(Daemon::start(command, &log, READY)?);
         Ok(())
     }

@@ -56,7 +56,7 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
         let before = fleet.usage()?;
         let agents_before = fleet.agents_cpu()?;
         try_join(
-            fleet.create(created..works, &SERVICE),
+            fleet.create_in_batches(created..works, &SERVICE),
             follow(env, &fleet, &mut running, created, works),
         )
         .await?;

@@ -4,6 +4,7 @@ use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
 use luthier_env::{Env, lock};
 use luthier_orchestrator::fleet::{Driver, DriverError, Policy, Spec, State};
+use luthier_processes::{ProcessConfig, ProcessSpec};
 use luthier_sched::{PodInfo, Resources};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -14,6 +15,8 @@ use std::{
 use tokio::sync::Notify;
 
 pub(crate) const GANG_SIZE: usize = 4;
+/// The program of a job on an agent that runs processes.
+pub(crate) const PROGRAM: &str = "/bin/true";
 
 #[derive(Clone, Serialize, Deserialize, schemars::JsonSchema)]
 pub(crate) struct Job {
@@ -59,6 +62,12 @@ impl Spec for Job {
             policy = policy.with_gang(gang, GANG_SIZE as u32);
         }
         policy
+    }
+}
+
+impl ProcessSpec for Job {
+    fn process(&self) -> ProcessConfig {
+        ProcessConfig::new([PROGRAM])
     }
 }
 
