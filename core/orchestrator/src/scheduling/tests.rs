@@ -8,7 +8,7 @@ use luthier_sched::{
     Decision, Event, Explanation, Framework, NodeSelector, PodSelector, Rejection, Snapshot,
     SpreadConstraint, plugins,
 };
-use luthier_store::MemoryStore;
+use luthier_store::{MemoryStore, Store, StoreWrapper, Txn, TxnResponse, WrappedStore};
 use serde::Deserialize;
 use std::sync::{
     Arc,
@@ -299,11 +299,27 @@ async fn mass_preemption_binds_by_age_in_few_attempts_for_each_victim() {
     assert!(attempts < 60, "{attempts}");
 }
 
+/// A store whose transactions take a millisecond, so that something can happen between two rounds.
+#[derive(Debug)]
+struct Slow(Env, MemoryStore);
+
+#[async_trait]
+impl StoreWrapper for Slow {
+    fn inner(&self) -> &dyn Store {
+        &self.1
+    }
+
+    async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
+        self.0.sleep(Duration::from_millis(1)).await;
+        self.1.txn(txn).await
+    }
+}
+
 /// Schedules six jobs for each of `count` hosts, and closes the last host at the first binding.
 /// Returns the hosts in the order in which they got a run of jobs.
 async fn visits(count: usize, supervisor: Supervisor<Job>) -> Vec<usize> {
     let env = Env::simulated(1);
-    let store = Arc::new(MemoryStore::new(&env));
+    let store = Arc::new(WrappedStore(Slow(env.clone(), MemoryStore::new(&env))));
     let jobs = Mirror::<Job>::start(&env, store.clone(), "jobs/");
     let hosts = Mirror::<Machine>::start(&env, store, "hosts/");
     for number in 0..count {
@@ -345,8 +361,8 @@ async fn large_plan_is_written_host_by_host_and_spares_a_host_that_closes_meanwh
     let visits = visits(600, plain).await;
 
     assert!(!visits.contains(&599));
-    // Each job of the closed host takes a visit of its own.
-    assert!(visits.len() <= 600 + 6, "{}", visits.len());
+    // A round's writes are concurrent, so a few shares are split. Unsorted, there would be 3,600.
+    assert!(visits.len() < 700, "{}", visits.len());
 }
 
 #[tokio::test(start_paused = true)]
