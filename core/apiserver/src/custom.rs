@@ -22,7 +22,6 @@ mod embedded;
 mod field_path;
 mod json;
 mod names;
-mod order;
 mod recorded;
 mod reserved;
 mod rule;
@@ -47,7 +46,6 @@ pub use luthier_object::{
 #[doc(hidden)]
 pub use names::Names;
 pub(crate) use names::{Held, is_servable, with_accepted_names};
-pub(crate) use order::sort_content;
 pub(crate) use recorded::widen_to_recorded;
 pub(crate) use version::Version;
 #[doc(hidden)]

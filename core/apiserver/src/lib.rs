@@ -149,6 +149,7 @@ mod error;
 pub mod extend;
 #[doc(hidden)]
 pub mod http;
+mod key_order;
 mod loopback;
 mod offload;
 mod plugins;

@@ -7,10 +7,11 @@ use super::{
     GROUP, PLURAL, Version,
     check::{self, Path, Place},
     json::Json,
-    printer_of, scale, sort_content,
+    printer_of, scale,
 };
 use crate::{
     extend::{Context, FieldMask, Resource, Strategy, Subresource},
+    key_order::sort_content,
     offload,
     registry::Scale,
     request::Write,

@@ -2,6 +2,7 @@
 
 use super::{Context, Decoded, FieldMask, Handler, Strategy};
 use crate::{
+    key_order::sort_content,
     request::{Info, Policy, Write},
     storage::resource_of,
     tables::Printer,
@@ -325,7 +326,7 @@ impl Resource {
             object.set(object.root(), "apiVersion", &version);
             if to.custom {
                 prune::coerce(to, object);
-                crate::custom::sort_content(object);
+                sort_content(object);
             } else {
                 body::complete(to, object, Validation::Ignore, &mut |_| {})
                     .map_err(Status::internal)?;

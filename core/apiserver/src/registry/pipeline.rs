@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     extend::{Outcome, Review, Subresource},
+    key_order::sort_content,
     offload,
     request::Operation,
     storage::{Claims, Commit, Committed, Encoded, Object, fill_required_times, key_of},
@@ -194,7 +195,7 @@ impl Call {
                     resource.stored.root,
                     &mut stored[0],
                 );
-                crate::custom::sort_content(&mut stored[0]);
+                sort_content(&mut stored[0]);
             }
             Encoded::new(&resource.collection, &key, &stored[0])
         };
