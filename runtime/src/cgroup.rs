@@ -20,12 +20,15 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Component, Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 #[allow(deprecated)]
 pub use crate::compat::cgroup::Group;
 
 const MAX_CREATE_ATTEMPTS: u32 = 8;
+/// The waits for exiting tasks to leave a cgroup. On a busy machine, they queue for a processor.
+const EXIT_PAUSES_MILLIS: [u64; 7] = [1, 4, 15, 30, 100, 250, 600];
 /// The controllers that are used for limits or accounting.
 const CONTROLLERS: [&str; 6] = ["cpu", "cpuacct", "hugetlb", "io", "memory", "pids"];
 
@@ -276,17 +279,45 @@ impl Hierarchy {
         let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
         let is_missing =
             |c: &&str| self.controls(c) && !enabled.split_whitespace().any(|e| e == *c);
+        let mut pauses = EXIT_PAUSES_MILLIS.map(Duration::from_millis).into_iter();
         for controller in CONTROLLERS.into_iter().filter(is_missing) {
+            let enable = || set(dir, "cgroup.subtree_control", format!("+{controller}"));
             // The machine's root has no such file, but that of a container or a delegation has
-            if dir == self.mount_point && dir.join("cgroup.type").exists() {
-                evacuate(dir)?;
-            }
-            if let Err(error) = set(dir, "cgroup.subtree_control", format!("+{controller}")) {
+            let result = if dir == self.mount_point && dir.join("cgroup.type").exists() {
+                when_evacuated(dir, &mut pauses, enable)?
+            } else {
+                enable()
+            };
+            if let Err(error) = result {
                 // Its limits are then missing from `enforceable`, and setting one fails
                 tracing::debug!(cgroup = %dir.display(), %error, "cannot enable a controller");
             }
         }
         Ok(())
+    }
+}
+
+/// Evacuates the cgroup v2 in `dir`, and returns the result of `write`, which needs it empty.
+///
+/// A task that is exiting cannot be moved, and counts until the kernel has finished with it, even
+/// after its parent has reaped it. No event reports that, so `write` is repeated after each pause.
+#[expect(clippy::disallowed_methods, reason = "it waits for the kernel")]
+fn when_evacuated(
+    dir: &Path,
+    pauses: &mut impl Iterator<Item = Duration>,
+    write: impl Fn() -> io::Result<()>,
+) -> io::Result<io::Result<()>> {
+    loop {
+        evacuate(dir)?;
+        let result = write();
+        if let Err(error) = &result
+            && error.kind() == io::ErrorKind::ResourceBusy
+            && let Some(pause) = pauses.next()
+        {
+            std::thread::sleep(pause);
+        } else {
+            return Ok(result);
+        }
     }
 }
 
