@@ -13,7 +13,6 @@ mod overtaking;
 mod planner;
 mod queues;
 mod rooms;
-mod settling;
 #[cfg(test)]
 mod tests;
 
@@ -32,7 +31,7 @@ use async_trait::async_trait;
 use changes::Changes;
 use futures::{
     FutureExt, StreamExt,
-    future::{BoxFuture, Shared},
+    future::{BoxFuture, Shared, join_all},
     stream::BoxStream,
 };
 use luthier_core::{
@@ -40,13 +39,14 @@ use luthier_core::{
 };
 use luthier_env::{Check, Env, Impact, MonotonicTime, TimeSlice, error_chain, lock};
 use luthier_sched::{NodeInfo, PodInfo, Scheduler};
-use luthier_store::{Error, Result, Revision};
+use luthier_store::{
+    Compare, CompareOp, CompareTarget, Error, ErrorKind, KeyRange, Result, Revision, Txn,
+};
 use notes::Notes;
-use planner::{Planner, USUAL_PLAN_WRITES, Write};
+use planner::{Planner, Write};
 use serde::Serialize;
-use settling::Unsettled;
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex},
     time::Duration,
@@ -199,10 +199,8 @@ struct State<W, H> {
     lacks_notes: bool,
     /// The refresh that is under way. It may take longer than one reconcile is allowed to.
     refresh: Option<Shared<BoxFuture<'static, ()>>>,
-    /// The newest change of a host that the planner has.
-    hosts_revision: Revision,
     /// The writes without a known outcome. They are kept here because a reconcile may be dropped.
-    unsettled: VecDeque<Unsettled<W>>,
+    unsettled: Vec<Unsettled<W>>,
     /// A check for each workload whose last attempt ended in an error.
     failing: BTreeMap<String, Check>,
 }
@@ -213,6 +211,13 @@ enum Progress {
     Idle,
     Interrupted,
     Planned,
+}
+
+struct Unsettled<W> {
+    write: Write<W>,
+    txn: Txn,
+    /// The number of times that `txn` was sent.
+    sent: u32,
 }
 
 impl<W: Workload, H: Host> SchedulingLoop<W, H> {
@@ -229,8 +234,7 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
             stale: true,
             lacks_notes: false,
             refresh: None,
-            hosts_revision: Revision::default(),
-            unsettled: VecDeque::new(),
+            unsettled: vec![],
             failing: BTreeMap::new(),
         };
         Self {
@@ -332,7 +336,11 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
         }
         for write in plan.writes {
             match self.txn(&write) {
-                Ok(txn) => state.unsettled.push_back(Unsettled::new(write, txn)),
+                Ok(txn) => state.unsettled.push(Unsettled {
+                    write,
+                    txn,
+                    sent: 0,
+                }),
                 Err(error) => state.fail(env, &write, &error_chain(&error)),
             }
         }
@@ -342,6 +350,118 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
             Progress::Planned
         }
     }
+
+    fn txn(&self, write: &Write<W>) -> Result<Txn> {
+        let mut txn = Txn::new();
+        if let Some((name, created)) = &write.host {
+            let key = KeyRange::one(self.hosts.key(name));
+            let created = CompareTarget::Created(*created);
+            txn = txn.when(Compare::new(key, CompareOp::Equal, created));
+        }
+        for (seen, value) in &write.updates {
+            txn = txn
+                .when(seen.unchanged())
+                .then(self.workloads.updating(seen, value)?);
+        }
+        Ok(txn)
+    }
+
+    /// Sends the unsettled writes, and waits until the mirror shows those that were applied.
+    ///
+    /// # Errors
+    /// Fails if the outcome of a write is still unknown.
+    async fn settle(&self, env: &Env) -> Result<()> {
+        let txns: Vec<_> = {
+            let mut state = lock(&self.state);
+            state
+                .unsettled
+                .iter_mut()
+                .for_each(|u| u.sent = u.sent.saturating_add(1));
+            state.unsettled.iter().map(|u| u.txn.clone()).collect()
+        };
+        let results = join_all(txns.into_iter().map(|txn| self.workloads.store.txn(txn))).await;
+
+        let mut unknown = Ok(());
+        let mut latest = Revision::default();
+        let was_stale = {
+            let state = &mut *lock(&self.state);
+            for (unsettled, result) in std::mem::take(&mut state.unsettled)
+                .into_iter()
+                .zip(results)
+            {
+                let write = &unsettled.write;
+                let repeated = unsettled.sent > 1;
+                match result {
+                    Ok(response) if response.succeeded => {
+                        latest = latest.max(response.revision);
+                        state.planner.applied(write);
+                        if write.host.is_some() {
+                            state.failing.remove(write.name());
+                        }
+                        log(write, &self.metrics);
+                    }
+                    Ok(_) => {
+                        // The conflict may be with an earlier attempt of this write.
+                        state.stale |= repeated;
+                        state.fail(
+                            env,
+                            write,
+                            "the workload or its host differs from the mirror",
+                        );
+                    }
+                    Err(error) if may_be_applied(&error, repeated) => {
+                        state.unsettled.push(unsettled);
+                        unknown = Err(error);
+                    }
+                    Err(error) => state.fail(env, write, &error_chain(&error)),
+                }
+            }
+            // The wait below may be dropped.
+            std::mem::replace(&mut state.stale, true)
+        };
+        if self.workloads.shows(latest).await {
+            lock(&self.state).stale = was_stale;
+        }
+        unknown
+    }
+}
+
+fn log<W: Workload>(write: &Write<W>, metrics: &MetricRecorder) {
+    for (seen, value) in &write.updates {
+        let workload = seen.name();
+        let decision = match (seen.host(), value.host()) {
+            (None, Some(host)) => {
+                tracing::info!(workload, host, "bound to the scheduler's choice");
+                "bound"
+            }
+            // Its message has changed, or it has got the room for an update.
+            (Some(from), Some(host)) if from == host => continue,
+            (Some(from), Some(host)) => {
+                tracing::info!(workload, from, host, "moved after failed starts");
+                "moved"
+            }
+            (Some(host), None) if workload == write.name() => {
+                tracing::warn!(workload, host, "unbound from a missing host");
+                "unbound"
+            }
+            (Some(host), None) => {
+                tracing::info!(workload, host, by = write.name(), "preempted");
+                "preempted"
+            }
+            (None, None) => continue,
+        };
+        metrics.add(&DECISIONS, [decision], 1);
+    }
+}
+
+/// Returns whether a write that failed with `error` was perhaps applied, or may yet be.
+fn may_be_applied(error: &Error, repeated: bool) -> bool {
+    match error.kind() {
+        ErrorKind::Indeterminate => true,
+        // An earlier attempt would have been rejected too.
+        ErrorKind::Invalid | ErrorKind::TooLarge | ErrorKind::Unsupported => false,
+        _ => repeated,
+    }
 }
 
 impl<W: Workload, H: Host> State<W, H> {
@@ -350,9 +470,6 @@ impl<W: Workload, H: Host> State<W, H> {
         let now = env.now();
         let mut has_host_changed = false;
         while let Some(Some(delta)) = self.host_changes.next().now_or_never() {
-            if let Delta::Upsert { new, .. } = &delta {
-                self.hosts_revision = self.hosts_revision.max(new.revision());
-            }
             self.planner.host_changed(now, delta);
             has_host_changed = true;
         }
@@ -411,7 +528,9 @@ impl<W: Workload, H: Host> ControlLoop for SchedulingLoop<W, H> {
     }
 
     async fn reconcile(&self, cx: &Ctx, (): &()) -> Result<Next> {
-        self.settle(&cx.env).await?;
+        if !lock(&self.state).unsettled.is_empty() {
+            self.settle(&cx.env).await?;
+        }
         if lock(&self.state).lacks_notes {
             self.load_notes(&cx.env).await?;
         }
@@ -427,14 +546,10 @@ impl<W: Workload, H: Host> ControlLoop for SchedulingLoop<W, H> {
         let now = cx.env.now();
         let mut progress = self.plan(&cx.env, now);
         if progress != Progress::Idle {
-            // A large plan does not grow further, or slow decisions would delay its first binding.
-            while progress == Progress::Interrupted
-                && lock(&self.state).unsettled.len() < USUAL_PLAN_WRITES
-            {
+            while progress == Progress::Interrupted {
                 yield_now().await;
                 progress = self.plan(&cx.env, now);
             }
-            settling::arrange(&mut lock(&self.state).unsettled);
             self.settle(&cx.env).await?;
             return Ok(Next::After(Duration::ZERO));
         }

@@ -31,12 +31,9 @@ use reservations::Reserved;
 use restraints::Restraints;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The number of writes in one plan. Refusals are not bounded, or a long backlog that is woken
-/// often would keep the workloads behind it from being tried.
-pub(super) const USUAL_PLAN_WRITES: usize = 64;
-/// A large fleet's plan has this many for each agent. Otherwise a scheduler that spreads would give
-/// each agent one work at a time, and each work would take requests of its own.
-const PLAN_WRITES_PER_AGENT: usize = 6;
+/// The number of writes in one plan, which are sent concurrently. Refusals are not bounded, or a
+/// long backlog that is woken often would keep the workloads behind it from being tried.
+const MAX_PLAN_WRITES: usize = 64;
 /// The delay before a workload whose host is gone is unbound again after a failure.
 const UNBIND_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -61,9 +58,6 @@ pub(super) struct Planner<W> {
     hosts: BTreeMap<String, Revision>,
     /// The workloads that have a write in the current plan, so that another would conflict.
     written: HashSet<PodUid>,
-    /// Whether a decision of the current plan rests on earlier ones, by an affinity or a spread.
-    /// Such a plan stays small, since a large one is reordered and may be withdrawn in part.
-    has_reliant_decision: bool,
 }
 
 struct Known<W> {
@@ -111,17 +105,6 @@ impl<W> Write<W> {
     pub(super) fn name(&self) -> &str {
         self.updates[0].0.name()
     }
-
-    /// Returns the hosts to which it binds, or on which it preempts.
-    pub(super) fn hosts(&self) -> impl Iterator<Item = &str> {
-        let bound = self.reserved.iter().map(|(.., host)| host.as_str());
-        bound.chain(self.host.iter().map(|(host, _)| host.as_str()))
-    }
-
-    /// Returns the priority of what it binds, if anything.
-    pub(super) fn priority(&self) -> Option<i32> {
-        self.reserved.first().map(|(pod, ..)| pod.priority)
-    }
 }
 
 impl<W: Workload> Planner<W> {
@@ -142,7 +125,6 @@ impl<W: Workload> Planner<W> {
             orphans: BTreeMap::new(),
             hosts: BTreeMap::new(),
             written: HashSet::default(),
-            has_reliant_decision: false,
         }
     }
 
@@ -257,18 +239,13 @@ impl<W: Workload> Planner<W> {
 
         if earlier_writes == 0 {
             self.written.clear();
-            self.has_reliant_decision = false;
         }
         let mut next = Some(self.pop(now)?);
         while let Some(pod) = next {
-            let is_reliant = self.relies_on_others(&pod);
-            let is_large = earlier_writes + plan.writes.len() >= USUAL_PLAN_WRITES;
-            if self.written.contains(&pod.uid) || is_reliant && is_large {
+            if self.written.contains(&pod.uid) {
                 self.backlog.defer(&pod.uid);
                 break;
             }
-            self.has_reliant_decision |= is_reliant;
-
             let former_writes = plan.writes.len();
             // Its own claim must not stand in its way.
             let claimed = self.vacate(&Use::Claimed.uid(&pod.uid));
@@ -306,7 +283,7 @@ impl<W: Workload> Planner<W> {
                 .writes
                 .last()
                 .is_some_and(|write| write.updates.len() > write.reserved.len().max(1));
-            if has_victims || earlier_writes + plan.writes.len() >= self.max_plan_writes() {
+            if has_victims || earlier_writes + plan.writes.len() >= MAX_PLAN_WRITES {
                 break;
             }
             if is_time_up() {
@@ -316,19 +293,6 @@ impl<W: Workload> Planner<W> {
             next = self.pop(now);
         }
         Some(plan)
-    }
-
-    /// Returns whether `pod`, or a member of its gang, has an affinity or a spread.
-    fn relies_on_others(&self, pod: &Arc<PodInfo>) -> bool {
-        let mut members = self.backlog.gang(&pod.uid).iter().chain([pod]);
-        members.any(|it| !it.near.is_empty() || !it.spread.is_empty())
-    }
-
-    fn max_plan_writes(&self) -> usize {
-        if self.supervisor.is_none() || self.has_reliant_decision {
-            return USUAL_PLAN_WRITES;
-        }
-        USUAL_PLAN_WRITES.max(PLAN_WRITES_PER_AGENT * self.hosts.len())
     }
 
     pub(super) fn applied(&mut self, write: &Write<W>) {
@@ -362,7 +326,7 @@ impl<W: Workload> Planner<W> {
     fn unbind_orphans(&mut self, now: MonotonicTime) -> Vec<Write<W>> {
         let mut writes = vec![];
         let due = self.orphans.iter_mut().filter(|(_, due)| **due <= now);
-        for (uid, due) in due.take(USUAL_PLAN_WRITES) {
+        for (uid, due) in due.take(MAX_PLAN_WRITES) {
             *due = now + UNBIND_RETRY_DELAY;
             if let Some(Known { record, .. }) = self.known.get(uid)
                 && let Some(host) = record.host()

@@ -5,10 +5,9 @@ use luthier_core::{Options, Runner};
 use luthier_env::Cancel;
 use luthier_sched::Resources;
 use luthier_sched::{
-    Decision, Event, Explanation, Framework, NodeSelector, PodSelector, Rejection, Snapshot,
-    SpreadConstraint, plugins,
+    Decision, Event, Explanation, Framework, NodeSelector, Rejection, Snapshot, plugins,
 };
-use luthier_store::{MemoryStore, Store, StoreWrapper, Txn, TxnResponse, WrappedStore};
+use luthier_store::MemoryStore;
 use serde::Deserialize;
 use std::sync::{
     Arc,
@@ -57,9 +56,7 @@ struct Machine(String, i64);
 
 impl Host for Machine {
     fn describe(&self, node: NodeInfo) -> NodeInfo {
-        let name = node.name.clone();
         node.with_label("pool", &*self.0)
-            .with_label(affinity::HOSTNAME, name)
             .with_allocatable(Resources::new(self.1, self.1))
     }
 }
@@ -297,81 +294,4 @@ async fn mass_preemption_binds_by_age_in_few_attempts_for_each_victim() {
     }
     let attempts = pool.attempts.load(Relaxed) / HOSTS;
     assert!(attempts < 60, "{attempts}");
-}
-
-/// A store whose transactions take a millisecond, so that something can happen between two rounds.
-#[derive(Debug)]
-struct Slow(Env, MemoryStore);
-
-#[async_trait]
-impl StoreWrapper for Slow {
-    fn inner(&self) -> &dyn Store {
-        &self.1
-    }
-
-    async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
-        self.0.sleep(Duration::from_millis(1)).await;
-        self.1.txn(txn).await
-    }
-}
-
-/// Schedules six jobs for each of `count` hosts, and closes the last host at the first binding.
-/// Returns the hosts in the order in which they got a run of jobs.
-async fn visits(count: usize, supervisor: Supervisor<Job>) -> Vec<usize> {
-    let env = Env::simulated(1);
-    let store = Arc::new(WrappedStore(Slow(env.clone(), MemoryStore::new(&env))));
-    let jobs = Mirror::<Job>::start(&env, store.clone(), "jobs/");
-    let hosts = Mirror::<Machine>::start(&env, store, "hosts/");
-    for number in 0..count {
-        let host = Machine("jobs".to_owned(), CAPACITY);
-        hosts.create(&format!("{number:03}"), &host).await.unwrap();
-    }
-    for number in 0..6 * count {
-        jobs.create(&number.to_string(), &job(500, 500))
-            .await
-            .unwrap();
-    }
-
-    let scheduling = SchedulingLoop::new(plugins::kubernetes(), jobs.clone(), hosts.clone());
-    lock(&scheduling.state).planner.supervisor = Some(supervisor);
-    let mut runner = Runner::new(env.clone());
-    runner.add(scheduling, Options::default());
-    let mut changes = jobs.subscribe();
-    env.spawn("loops", runner.run(Cancel::new())).detach();
-
-    while !matches!(changes.next().await, Some(Delta::Upsert { new, .. }) if new.host.is_some()) {}
-    let closed = Machine("other".to_owned(), CAPACITY);
-    let last = hosts.list().pop().unwrap();
-    hosts.update(&last, &closed).await.unwrap().unwrap();
-    env.sleep(Duration::from_secs(30)).await;
-
-    let mut bound = jobs.list();
-    bound.sort_by_key(|job| job.revision());
-    let hosts = bound
-        .iter()
-        .map(|job| job.host.as_ref().unwrap().parse().unwrap());
-    let mut visits = Vec::from_iter(hosts);
-    visits.dedup();
-    visits
-}
-
-#[tokio::test(start_paused = true)]
-async fn large_plan_is_written_host_by_host_and_spares_a_host_that_closes_meanwhile() {
-    let plain = |job: &Job, name: &str| Some(Demand::new(Ok(job.describe(PodInfo::new(name)))));
-    let visits = visits(600, plain).await;
-
-    assert!(!visits.contains(&599));
-    // A round's writes are concurrent, so a few shares are split. Unsorted, there would be 3,600.
-    assert!(visits.len() < 700, "{}", visits.len());
-}
-
-#[tokio::test(start_paused = true)]
-async fn decisions_that_rest_on_each_other_are_not_reordered() {
-    let spread = |job: &Job, name: &str| {
-        let peers = PodSelector::label("label", "");
-        let spread = SpreadConstraint::new(1, affinity::HOSTNAME, peers);
-        let pod = job.describe(PodInfo::new(name)).with_spread(spread);
-        Some(Demand::new(Ok(pod)))
-    };
-    assert!(visits(180, spread).await.len() > 1_000);
 }
