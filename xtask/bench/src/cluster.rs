@@ -7,8 +7,8 @@
 //! - Jobs complete at once. None has 250 pods, so that nearly all pods keep running.
 //! - An update also rolls Deployments and StatefulSets, and deletion is by namespace.
 //! - There are no persistent volumes, and no kube-proxy watches from each node.
-//! - Nodes get a pod's ConfigMap and Secret without watching them, request no tokens, and write no
-//!   Events. They use JSON, which costs kube-apiserver more than a kubelet's protobuf.
+//! - Nodes read a pod's ConfigMap and Secret without watching them, report one status for a pod,
+//!   request no tokens, and write no Events.
 //!
 //! The driver shares the machine with the system. It runs on one thread, reads its sockets in
 //! batches, decodes only the fields that it needs, and learns of progress from watches.
@@ -19,11 +19,13 @@ pub(crate) mod differential;
 mod driver;
 mod latencies;
 mod manifests;
+mod mounts;
 mod node;
 mod object;
 mod observed;
 mod phases;
 mod plan;
+mod protobuf;
 mod report;
 mod restart;
 mod watch;
@@ -49,8 +51,8 @@ The benchmark `cluster`:
   kube-scheduler with raised rate limits. Data goes to $TMPDIR, which should be on a disk.
 
   A node is a client with its own certificate, HTTP/2 connection, Lease and watch of its pods. It
-  reads a pod's ConfigMap and Secret, reports the pod as Ready or Succeeded, and removes it once it
-  is deleted.
+  reports a pod as Ready or Succeeded, reads its ConfigMap and Secret unless another of its pods has
+  them, and removes it once it is deleted. It uses protobuf, as do the driver's watches and lists.
 
   In each namespace, a quarter of the pods are in groups of 250, a quarter in groups of 30, and the
   rest in groups of 5. One group of 30 and one of 5 are StatefulSets, and one of each are Jobs. The

@@ -1,6 +1,6 @@
 //! A client with one identity and one HTTP/2 connection, as a kubelet has.
 
-use super::{latencies::Verb, observed::Shared};
+use super::{latencies::Verb, observed::Shared, protobuf};
 use crate::{Outcome, systems::System};
 use bytes::Bytes;
 use futures::future::{self, BoxFuture, FutureExt};
@@ -17,8 +17,9 @@ use luthier::{
     pki::{self, CertificateTemplate},
 };
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use std::{
-    fmt::Display,
+    fmt::{self, Display},
     net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -26,7 +27,7 @@ use std::{
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::TlsConnector;
 
-const JSON: &str = "application/json";
+pub(super) const JSON: &str = "application/json";
 const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
 /// The pause before a retry doubles within these bounds, as in client-go's reflector and Lease
 /// controller. A random part of up to the same length keeps nodes from retrying in step.
@@ -82,6 +83,14 @@ impl Request {
         self
     }
 
+    /// Asks for protobuf, and converts the body unless it is a patch, as a kubelet does.
+    pub(super) fn in_protobuf(mut self) -> Outcome<Self> {
+        if !self.body.is_empty() && self.verb != Verb::Patch {
+            self.body = protobuf::encode(self.body)?;
+        }
+        Ok(self.accepting(protobuf::MEDIA_TYPE))
+    }
+
     pub(super) fn tolerating(mut self, codes: &'static [StatusCode]) -> Self {
         self.tolerated = codes;
         self
@@ -101,7 +110,20 @@ pub(super) struct Response {
 
 impl Response {
     pub(super) fn decode<T: DeserializeOwned>(&self) -> Outcome<T> {
+        if protobuf::is_protobuf(&self.body) {
+            return protobuf::decode(&self.body);
+        }
         Ok(serde_json::from_slice(&self.body)?)
+    }
+}
+
+impl Display for Response {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let body = match self.decode::<Value>() {
+            Ok(status) => status.to_string(),
+            Err(_) => String::from_utf8_lossy(&self.body).into_owned(),
+        };
+        write!(f, "{}: {body:.500}", self.code)
     }
 }
 
@@ -212,8 +234,11 @@ impl Client {
             .header(header::USER_AGENT, HeaderValue::from_static("bench"))
             .header(header::ACCEPT, HeaderValue::from_static(request.accept));
         if !request.body.is_empty() {
-            let is_patch = request.verb == Verb::Patch;
-            let media_type = if is_patch { STRATEGIC_PATCH } else { JSON };
+            let media_type = match request.verb {
+                Verb::Patch => STRATEGIC_PATCH,
+                _ if protobuf::is_protobuf(&request.body) => protobuf::MEDIA_TYPE,
+                _ => JSON,
+            };
             message = message.header(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
         }
         let message = message.body(Full::new(request.body.clone()))?;
@@ -224,13 +249,18 @@ impl Client {
 
     /// Counts a failed attempt, also in the consecutive `failures`, and pauses before the next.
     pub(super) async fn back_off(&self, failures: &mut u32, cause: String) {
+        self.back_off_up_to(MAX_RETRY_PAUSE, failures, cause).await;
+    }
+
+    /// As [`Client::back_off`], with another bound for the pause.
+    pub(super) async fn back_off_up_to(&self, most: Duration, failures: &mut u32, cause: String) {
         self.count_retry(cause);
-        let pause = retry_pause(*failures).mul_f64(1.0 + self.random_unit());
+        let pause = retry_pause(*failures, most).mul_f64(1.0 + self.random_unit());
         *failures += 1;
         self.env.sleep(pause).await;
     }
 
-    pub(super) fn count_retry(&self, cause: String) {
+    fn count_retry(&self, cause: String) {
         let latencies = &mut self.observed.lock().latencies;
         latencies.retries += 1;
         latencies.last_retry_cause = Some(cause);
@@ -284,9 +314,9 @@ async fn connect(
     Ok(sender)
 }
 
-fn retry_pause(earlier_failures: u32) -> Duration {
+fn retry_pause(earlier_failures: u32, most: Duration) -> Duration {
     let factor = 2_u32.saturating_pow(earlier_failures);
-    MIN_RETRY_PAUSE.saturating_mul(factor).min(MAX_RETRY_PAUSE)
+    MIN_RETRY_PAUSE.saturating_mul(factor).min(most)
 }
 
 /// Returns whether a request that got this code may succeed if it is repeated.
@@ -296,8 +326,7 @@ pub(super) fn is_transient(code: StatusCode) -> bool {
 
 fn describe(request: &Request, response: &Response) -> String {
     let Request { verb, path, .. } = request;
-    let body = String::from_utf8_lossy(&response.body);
-    format!("{verb:?} {path}: {}: {body:.500}", response.code)
+    format!("{verb:?} {path}: {response}")
 }
 
 #[cfg(test)]
@@ -306,7 +335,8 @@ mod tests {
 
     #[test]
     fn retry_pause_doubles_up_to_its_bound() {
-        let pauses = [0, 1, 3, 4, 100].map(|failures| retry_pause(failures).as_millis());
+        let pauses =
+            [0, 1, 3, 4, 100].map(|failures| retry_pause(failures, MAX_RETRY_PAUSE).as_millis());
         assert_eq!(pauses, [800, 1600, 6400, 7000, 7000]);
     }
 }

@@ -105,6 +105,8 @@ pub(super) fn node(name: &str, address: Ipv4Addr, now: &str) -> Value {
     });
     let size = json!({ "cpu": "1", "memory": "4Gi", "pods": "110" });
     json!({
+        "apiVersion": "v1",
+        "kind": "Node",
         "metadata": { "name": name, "labels": labels },
         "status": {
             "capacity": size,
@@ -130,7 +132,8 @@ pub(super) fn node_conditions(now: &str) -> Value {
 /// Returns a node's Lease. An empty `version` is for its creation.
 pub(super) fn lease(node: &str, node_uid: &str, version: &str, now: &str) -> String {
     format!(
-        r#"{{"metadata":{{"name":"{node}","resourceVersion":"{version}","ownerReferences":[
+        r#"{{"apiVersion":"coordination.k8s.io/v1","kind":"Lease",
+        "metadata":{{"name":"{node}","resourceVersion":"{version}","ownerReferences":[
         {{"apiVersion":"v1","kind":"Node","name":"{node}","uid":"{node_uid}"}}]}},
         "spec":{{"holderIdentity":"{node}","leaseDurationSeconds":40,"renewTime":"{now}"}}}}"#
     )
@@ -138,7 +141,10 @@ pub(super) fn lease(node: &str, node_uid: &str, version: &str, now: &str) -> Str
 
 /// Returns the options with which a node removes a pod that has stopped.
 pub(super) fn pod_removal(uid: &str) -> String {
-    format!(r#"{{"gracePeriodSeconds":0,"preconditions":{{"uid":"{uid}"}}}}"#)
+    format!(
+        r#"{{"apiVersion":"v1","kind":"DeleteOptions",
+        "gracePeriodSeconds":0,"preconditions":{{"uid":"{uid}"}}}}"#
+    )
 }
 
 /// The contents of a pod's status that differ between pods.

@@ -1,17 +1,20 @@
 //! A node without containers: it registers, renews its Lease, and reports and removes its pods.
 //!
-//! The periods are the defaults of Kubernetes' kubelet (`pkg/kubelet/apis/config/v1beta1`).
+//! The periods are the defaults of Kubernetes' kubelet (`pkg/kubelet/apis/config/v1beta1`). A node
+//! sends no request that a kubelet would not, and fewer: a kubelet gets a pod before each patch of
+//! its status, and also reports that it is pending and that it has stopped (`pkg/kubelet/status`).
 
 use super::{
-    client::{Client, Request},
+    client::{Client, Request, Response},
     latencies::Verb,
     manifests::{self, PodStatus},
+    mounts::{self, Mounts},
     object::Object,
     observed::{Change, PROBE_PREFIX},
     watch,
 };
 use crate::Outcome;
-use futures::future::{try_join_all, try_join3};
+use futures::future::try_join3;
 use http::StatusCode;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
@@ -27,8 +30,6 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/le
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
 /// The status is posted every five minutes.
 const RENEWALS_PER_STATUS: u32 = 30;
-/// The pause before a node asks again for an object that it is not yet authorized to read.
-const MOUNT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 const FIRST_NODE_IP: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
 const FIRST_POD_IP: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 1);
@@ -48,6 +49,7 @@ pub(super) struct Node {
     name: String,
     /// The pods that are bound to the node, by UID.
     pods: Mutex<BTreeMap<String, Pod>>,
+    mounts: Mutex<Mounts>,
 }
 
 struct Pod {
@@ -96,6 +98,7 @@ impl Node {
             index: index.try_into()?,
             name: name(index),
             pods: Mutex::default(),
+            mounts: Mutex::default(),
         };
 
         let manifest = manifests::node(&node.name, node.address(), &node.now(0)?);
@@ -128,14 +131,18 @@ impl Node {
         Ok(())
     }
 
+    async fn call(&self, request: Request) -> Outcome<Response> {
+        self.client.call(request.in_protobuf()?).await
+    }
+
     /// Sends a write that tolerates a conflict, and returns the object as it is stored.
     async fn write(&self, write: Request, resource: &'static str, path: String) -> Outcome<Object> {
-        let response = self.client.call(write).await?;
+        let response = self.call(write).await?;
         if response.code.is_success() {
             return response.decode();
         }
         let read = Request::new(Verb::Get, resource, path);
-        self.client.call(read).await?.decode()
+        self.call(read).await?.decode()
     }
 
     async fn send_heartbeats(&self, uid: &str, mut lease_version: String) -> Outcome {
@@ -159,7 +166,7 @@ impl Node {
                 let path = format!("/api/v1/nodes/{}/status", self.name);
                 let patch = Request::new(Verb::Patch, "nodes/status", path);
                 let patch = patch.with_body(json!({ "status": { "conditions": conditions } }));
-                self.client.call(patch).await?;
+                self.call(patch).await?;
             }
         }
     }
@@ -179,6 +186,7 @@ impl Node {
             Change::Deleted { uid } => {
                 let was_counted = pods.remove(&uid).is_some_and(|pod| pod.is_counted);
                 observed.pods -= usize::from(was_counted);
+                self.mounts().remove(&uid);
                 return;
             }
         };
@@ -212,6 +220,7 @@ impl Node {
                     let entry = ip_offsets.entry(pod.metadata.uid.clone());
                     let ip_offset = *entry.or_insert(started_pods % POD_IPS_PER_NODE);
                     self.start_pod(&pod, ip_offset).await?;
+                    self.read_mounts(&pod);
                     started_pods += 1;
                 }
                 Action::Remove => {
@@ -224,15 +233,7 @@ impl Node {
     }
 
     async fn start_pod(&self, pod: &Object, ip_offset: u32) -> Outcome {
-        let namespace = format!("/api/v1/namespaces/{}", pod.metadata.namespace);
-        // The kubelet mounts a pod's volumes concurrently.
-        let mut reads = Vec::new();
-        for (resource, name) in pod.mounts() {
-            let path = format!("{namespace}/{resource}/{name}");
-            reads.push(self.read_mount(pod, resource, path));
-        }
-        try_join_all(reads).await?;
-        if !self.is_starting(pod) {
+        if self.stage(pod) != Some(Stage::Starting) {
             return Ok(());
         }
 
@@ -243,44 +244,38 @@ impl Node {
             pod_ip: (FIRST_POD_IP.to_bits() + (self.index << 8) + ip_offset).into(),
             now: &self.now(0)?,
         };
-        let path = format!("{namespace}/pods/{}/status", pod.metadata.name);
+        let path = format!("{}/status", pod_path(pod));
         let patch = Request::new(Verb::Patch, "pods/status", path).with_body(status.patch());
         let patch = patch.tolerating(POD_IS_GONE).discarding_response();
-        self.client.call(patch).await.map(drop)
+        self.call(patch).await.map(drop)
     }
 
-    /// Reads a ConfigMap or a Secret. The Node authorizer has a watch of its own, so it may learn
-    /// of the pod later than the node.
-    async fn read_mount(&self, pod: &Object, resource: &'static str, path: String) -> Outcome {
-        while self.is_starting(pod) {
-            let read = Request::new(Verb::Get, resource, &path).discarding_response();
-            let read = read.tolerating(&[StatusCode::FORBIDDEN]);
-            if self.client.call(read).await?.code.is_success() {
-                break;
-            }
-
-            let cause = format!("{} may not read {path}", self.name);
-            self.client.count_retry(cause);
-            self.client.env.sleep(MOUNT_RETRY_PAUSE).await;
+    /// Starts the reads that a pod needs. Its status does not wait for them, so that a back-off
+    /// does not add idle time to a phase. They follow the status, which lets the Node authorizer
+    /// catch up.
+    fn read_mounts(&self, pod: &Object) {
+        if matches!(self.stage(pod), None | Some(Stage::Removing)) {
+            return;
         }
-        Ok(())
+        for mount in self.mounts().add(pod) {
+            let read = mounts::read(self.client.clone(), mount);
+            self.client.spawn(&self.name, read);
+        }
     }
 
     async fn remove_pod(&self, pod: &Object) -> Outcome {
-        let metadata = &pod.metadata;
-        let path = format!(
-            "/api/v1/namespaces/{}/pods/{}",
-            metadata.namespace, metadata.name
-        );
-        let options = manifests::pod_removal(&metadata.uid);
-        let delete = Request::new(Verb::Delete, "pods", path).with_body(options);
+        let options = manifests::pod_removal(&pod.metadata.uid);
+        let delete = Request::new(Verb::Delete, "pods", pod_path(pod)).with_body(options);
         let delete = delete.tolerating(POD_IS_GONE).discarding_response();
-        self.client.call(delete).await.map(drop)
+        self.call(delete).await.map(drop)
     }
 
-    fn is_starting(&self, pod: &Object) -> bool {
-        let stage = self.pods().get(&pod.metadata.uid).map(|known| known.stage);
-        stage == Some(Stage::Starting)
+    fn stage(&self, pod: &Object) -> Option<Stage> {
+        self.pods().get(&pod.metadata.uid).map(|known| known.stage)
+    }
+
+    fn mounts(&self) -> MutexGuard<'_, Mounts> {
+        self.mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn pods(&self) -> MutexGuard<'_, BTreeMap<String, Pod>> {
@@ -300,6 +295,11 @@ impl Node {
         let now = Timestamp::from_nanosecond(self.client.env.wall().0.into())?;
         Ok(format!("{now:.decimals$}"))
     }
+}
+
+fn pod_path(pod: &Object) -> String {
+    let namespace = &pod.metadata.namespace;
+    format!("/api/v1/namespaces/{namespace}/pods/{}", pod.metadata.name)
 }
 
 #[cfg(test)]

@@ -152,7 +152,7 @@ async fn create(driver: &Driver) -> Outcome<usize> {
 }
 
 async fn list_all_pods(driver: &Driver) -> Outcome {
-    let list = Request::new(Verb::List, "all pods", "/api/v1/pods");
+    let list = Request::new(Verb::List, "all pods", "/api/v1/pods").in_protobuf()?;
     driver.user.call(list.discarding_response()).await.map(drop)
 }
 

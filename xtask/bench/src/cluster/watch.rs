@@ -1,33 +1,53 @@
 //! A list and watch that outlasts broken connections and expired versions.
 
 use super::{
-    client::{Client, Request, is_transient},
+    client::{Client, JSON, Request, is_transient},
     latencies::Verb,
     object::{List, Object},
     observed::Change,
+    protobuf,
 };
 use crate::Outcome;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use luthier::core::error_chain;
-use serde::{
-    Deserialize,
-    de::{DeserializeOwned, IgnoredAny},
-};
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
-use std::{collections::BTreeSet, io::BufRead, marker::PhantomData, mem};
+use std::{collections::BTreeSet, marker::PhantomData, mem};
 
-const MANAGED_FIELDS: &str = r#""managedFields":["#;
+/// A type into which a watch decodes its objects, and the encoding that it asks for.
+pub(super) trait Watched: DeserializeOwned {
+    const MEDIA_TYPE: &str;
 
-/// A type into which a watch decodes its objects.
-pub(super) trait Watched: DeserializeOwned + Default {
+    /// Splits the first event from a stream. Returns `None` if the event is incomplete.
+    fn split_event(stream: &[u8]) -> Option<(&[u8], &[u8])>;
+    fn decode_event(event: &[u8]) -> Outcome<Event<Self>>;
     fn uid(&self) -> &str;
     /// Returns the resource version, which the object need not keep.
     fn take_version(&mut self) -> String;
 }
 
+/// Kubernetes' own components watch in protobuf, so JSON would make kube-apiserver encode each event
+/// a second time.
 impl Watched for Object {
+    const MEDIA_TYPE: &str = protobuf::MEDIA_TYPE;
+
+    fn split_event(stream: &[u8]) -> Option<(&[u8], &[u8])> {
+        protobuf::split_event(stream)
+    }
+
+    fn decode_event(event: &[u8]) -> Outcome<Event<Self>> {
+        let (kind, object) = protobuf::event_parts(event)?;
+        let kind = serde_json::from_value(kind.into())?;
+        let object = match kind {
+            // The object of an error is a Status, whose field `status` has another type.
+            EventKind::Error => Self::default(),
+            _ => protobuf::decode(object)?,
+        };
+        Ok(Event { kind, object })
+    }
+
     fn uid(&self) -> &str {
         &self.metadata.uid
     }
@@ -38,6 +58,17 @@ impl Watched for Object {
 }
 
 impl Watched for Value {
+    const MEDIA_TYPE: &str = JSON;
+
+    fn split_event(stream: &[u8]) -> Option<(&[u8], &[u8])> {
+        let end = stream.iter().position(|byte| *byte == b'\n')?;
+        Some(stream.split_at(end + 1))
+    }
+
+    fn decode_event(event: &[u8]) -> Outcome<Event<Self>> {
+        Ok(serde_json::from_slice(event)?)
+    }
+
     fn uid(&self) -> &str {
         self["metadata"]["uid"].as_str().unwrap_or_default()
     }
@@ -49,13 +80,13 @@ impl Watched for Value {
 }
 
 #[derive(Deserialize)]
-struct Event<T> {
+pub(super) struct Event<T> {
     #[serde(rename = "type")]
     kind: EventKind,
     object: T,
 }
 
-#[derive(Deserialize, PartialEq)]
+#[derive(Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 enum EventKind {
     Added,
@@ -73,21 +104,19 @@ pub(super) async fn follow<T: Watched>(
     query: &str,
     handle: impl FnMut(Change<T>),
 ) -> Outcome {
+    let get = |path| Request::new(Verb::List, resource, path).accepting(T::MEDIA_TYPE);
     let mut position = Position::new(handle);
     let mut failures = 0;
     loop {
         let Some(version) = &position.version else {
             // Version 0 lets the server respond from its cache, as for an informer.
-            let list = format!("{path}?resourceVersion=0&{query}");
-            let list = client
-                .call(Request::new(Verb::List, resource, list))
-                .await?;
-            position.replace(list.decode()?);
+            let list = get(format!("{path}?resourceVersion=0&{query}"));
+            position.replace(client.call(list).await?.decode()?);
             continue;
         };
 
         let options = format!("watch=1&allowWatchBookmarks=true&resourceVersion={version}");
-        let request = Request::new(Verb::List, resource, format!("{path}?{options}&{query}"));
+        let request = get(format!("{path}?{options}&{query}"));
         let cause = match client.open(&request).await {
             Ok(response) if response.status().is_success() => {
                 failures = 0;
@@ -117,7 +146,7 @@ struct Position<T, F> {
     /// The objects that exist, so that a new list shows which were deleted meanwhile.
     uids: BTreeSet<String>,
     /// The start of an event whose end has not arrived.
-    line: Vec<u8>,
+    partial: Vec<u8>,
 }
 
 impl<T: Watched, F: FnMut(Change<T>)> Position<T, F> {
@@ -127,7 +156,7 @@ impl<T: Watched, F: FnMut(Change<T>)> Position<T, F> {
             object_type: PhantomData,
             version: None,
             uids: BTreeSet::new(),
-            line: Vec::new(),
+            partial: Vec::new(),
         }
     }
 
@@ -145,7 +174,7 @@ impl<T: Watched, F: FnMut(Change<T>)> Position<T, F> {
 
     /// Handles events until the response ends or breaks off.
     async fn read(&mut self, mut body: Incoming) -> Outcome {
-        self.line.clear();
+        self.partial.clear();
         while self.version.is_some()
             && let Some(Ok(frame)) = body.frame().await
         {
@@ -156,27 +185,20 @@ impl<T: Watched, F: FnMut(Change<T>)> Position<T, F> {
         Ok(())
     }
 
-    fn feed(&mut self, mut data: &[u8]) -> Outcome {
-        while !data.is_empty() {
-            let start = data;
-            let length = data.skip_until(b'\n')?;
-            let part = &start[..length];
-            if !part.ends_with(b"\n") {
-                self.line.extend_from_slice(part);
-            } else if self.line.is_empty() {
-                self.handle_event(part)?;
-            } else {
-                let mut line = mem::take(&mut self.line);
-                line.extend_from_slice(part);
-                self.handle_event(&line)?;
-            }
+    fn feed(&mut self, data: &[u8]) -> Outcome {
+        let mut stream = mem::take(&mut self.partial);
+        stream.extend_from_slice(data);
+
+        let mut rest = &stream[..];
+        while let Some((event, after)) = T::split_event(rest) {
+            self.handle_event(T::decode_event(event)?);
+            rest = after;
         }
+        self.partial = rest.to_vec();
         Ok(())
     }
 
-    fn handle_event(&mut self, line: &[u8]) -> Outcome {
-        let Event { kind, mut object } = decode::<T>(str::from_utf8(line)?)?;
-
+    fn handle_event(&mut self, Event { kind, mut object }: Event<T>) {
         self.version = Some(object.take_version());
         match kind {
             EventKind::Added | EventKind::Modified => self.apply(object),
@@ -188,7 +210,6 @@ impl<T: Watched, F: FnMut(Change<T>)> Position<T, F> {
             EventKind::Bookmark => {}
             EventKind::Error => self.version = None,
         }
-        Ok(())
     }
 
     fn apply(&mut self, object: T) {
@@ -199,59 +220,22 @@ impl<T: Watched, F: FnMut(Change<T>)> Position<T, F> {
     }
 }
 
-fn decode<T: Watched>(line: &str) -> Outcome<Event<T>> {
-    let shortened = without_managed_fields(line);
-    if let Some(event) = shortened.and_then(|text| serde_json::from_str(&text).ok()) {
-        return Ok(event);
-    }
-
-    match serde_json::from_str(line) {
-        Ok(event) => Ok(event),
-        // The object of an error is a Status, whose field `status` has another type.
-        Err(why) => match serde_json::from_str::<Event<IgnoredAny>>(line)?.kind {
-            EventKind::Error => Ok(Event {
-                kind: EventKind::Error,
-                object: T::default(),
-            }),
-            _ => Err(why.into()),
-        },
-    }
-}
-
-/// Empties `managedFields`, which are half of an object and the slowest part to skip. They contain
-/// no list. If one of their keys has a bracket, the result is not valid JSON.
-fn without_managed_fields(text: &str) -> Option<String> {
-    let start = text.find(MANAGED_FIELDS)? + MANAGED_FIELDS.len();
-    let end = start + text[start..].find(']')?;
-    Some([&text[..start], &text[end..]].concat())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn fields_after_managed_fields_are_decoded_even_if_a_key_has_a_bracket() {
-        for key in ["f:spec", "f:a]b", "f:a]"] {
-            let fields = format!(r#""managedFields":[{{"fieldsV1":{{"{key}":{{}}}}}}]"#);
-            let object = format!(r#"{{"metadata":{{"name":"a",{fields},"uid":"b"}}}}"#);
-            let event =
-                decode::<Object>(&format!(r#"{{"type":"ADDED","object":{object}}}"#)).unwrap();
-            assert_eq!(event.object.metadata.name, "a");
-            assert_eq!(event.object.metadata.uid, "b");
-        }
-    }
+    use luthier_object::wire::protobuf::event;
+    use serde_json::json;
 
     #[test]
     fn list_after_an_expired_watch_reports_the_objects_deleted_meanwhile() {
-        let events = concat!(
-            r#"{"type":"ADDED","object":{"metadata":{"uid":"a","resourceVersion":"1"}}}"#,
-            "\n",
-            r#"{"type":"ADDED","object":{"metadata":{"uid":"b","resourceVersion":"2"}}}"#,
-            "\n",
-            r#"{"type":"ERROR","object":{"metadata":{},"status":"Failure","code":410}}"#,
-            "\n",
-        );
+        let pod =
+            |uid| json!({ "kind": "Pod", "metadata": { "uid": uid, "resourceVersion": "1" } });
+        let expired = json!({ "kind": "Status", "status": "Failure", "code": 410 });
+        let mut events = Vec::new();
+        for (kind, object) in [("ADDED", pod("a")), ("ADDED", pod("b")), ("ERROR", expired)] {
+            let object = protobuf::encode(object.to_string().into()).unwrap();
+            event(kind, &object, &mut events);
+        }
         let list = r#"{"metadata":{"resourceVersion":"9"},"items":[{"metadata":{"uid":"b"}}]}"#;
 
         for frame_bytes in [1, 50, events.len()] {
@@ -260,7 +244,7 @@ mod tests {
                 Change::Applied(object) => seen.push(format!("+{}", object.metadata.uid)),
                 Change::Deleted { uid } => seen.push(format!("-{uid}")),
             });
-            for frame in events.as_bytes().chunks(frame_bytes) {
+            for frame in events.chunks(frame_bytes) {
                 position.feed(frame).unwrap();
             }
             assert_eq!(position.version, None);
