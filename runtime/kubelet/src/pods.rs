@@ -59,7 +59,7 @@ use crate::{
     },
     spec::{is_mirror, is_terminal, uid_of},
 };
-use futures::{StreamExt, stream};
+use futures::{StreamExt, future::ready, stream};
 use k8s_openapi::api::core::v1::Pod;
 use luthier_core::{ControlLoop, Ctx, Next, Retry, Sources};
 use luthier_env::lock;
@@ -167,12 +167,10 @@ impl ControlLoop for PodWorkers {
         }));
         // The list finds orphans. It has its own stream, so that a failing one delays no hint.
         let agent = self.agent.clone();
-        s.stream(agent.runtime.hints().then(move |hint| {
+        let is_resync = |hint: &Hint| ready(!matches!(hint, Hint::Changed(_)));
+        s.stream(agent.runtime.hints().filter(is_resync).then(move |_| {
             let agent = agent.clone();
             async move {
-                if matches!(hint, Hint::Changed(_)) {
-                    return Vec::new();
-                }
                 let begun = agent.env.now();
                 let views = runtime_calls::views(&agent.env, &*agent.runtime).await;
                 timings::relist(&agent.node_state.metrics, agent.env.now() - begun);

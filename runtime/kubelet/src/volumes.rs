@@ -149,7 +149,8 @@ pub(crate) async fn prepare(
         };
 
         let began = storage.env.now();
-        let done = plugin::set_up(&storage.pods.config, &context).await;
+        // Boxed, or each step of each pod's setup would copy and hold tens of kilobytes for it.
+        let done = Box::pin(plugin::set_up(&storage.pods.config, &context)).await;
         let took = storage.env.now() - began;
         let config = &storage.pods.config;
         plugin::observe(config, context.source, "volume_mount", done.is_ok(), took);

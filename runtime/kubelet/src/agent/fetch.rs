@@ -204,7 +204,9 @@ async fn claims_and_tokens(
     let mut out = Fetched::default();
     for volume in volumes(pod) {
         if let Some(name) = claim_name(pod, volume).filter(|_| with_claims) {
-            let bound = bound_volume(server, node, pod, &name, volume.ephemeral.is_some()).await;
+            // Boxed, because few pods have claims, and the future holds objects of kilobytes.
+            let must_own = volume.ephemeral.is_some();
+            let bound = Box::pin(bound_volume(server, node, pod, &name, must_own)).await;
             match bound.and_then(|bound| check_mode(pod, volume, &bound).map(|()| bound)) {
                 Ok(bound_volume) => drop(out.claims.insert(name, bound_volume)),
                 Err(why) => drop(out.failures.insert(volume.name.clone(), why)),

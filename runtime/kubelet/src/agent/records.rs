@@ -134,10 +134,10 @@ impl RecordStore {
 
     /// Changes a pod's record in memory.
     pub(crate) fn update<T>(&self, uid: &str, change: impl FnOnce(&mut PodRecord) -> T) -> T {
-        let entry = lock(&self.entries)
-            .entry(uid.to_owned())
-            .or_default()
-            .clone();
+        let entry = self.entry(uid).unwrap_or_else(|| {
+            let mut entries = lock(&self.entries);
+            entries.entry(uid.to_owned()).or_default().clone()
+        });
         change(&mut lock(&entry.current))
     }
 

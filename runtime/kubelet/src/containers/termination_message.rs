@@ -43,6 +43,10 @@ pub(crate) async fn add_termination_messages(
     view: &mut PodStatus,
     read: &mut BTreeMap<ContainerId, String>,
 ) {
+    if view.containers.iter().all(|c| c.state.exit().is_none()) {
+        return;
+    }
+
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let disk = runtime.memory_disk().cloned();
     let paths = match disk {

@@ -25,7 +25,7 @@ pub(super) fn due(
 ) -> Vec<(ContainerId, ProbeType)> {
     let is_launching = is_launching(pod, history, actions, post_start);
     let mut due = Vec::new();
-    for spec in pod_containers(pod) {
+    for spec in &pod_containers(pod) {
         let newest = history.view.container(spec.name());
         let Some(running) = newest.filter(|c| c.state.is_running()) else {
             continue;

@@ -112,7 +112,9 @@ pub(super) fn from_history(
         let wanted = specs.iter().filter(|m| roles.contains(&m.role));
         // A status is large, and `collect` would make room for four.
         let mut all = Vec::with_capacity(wanted.clone().count());
-        all.extend(wanted.map(|m| builder.container(m)));
+        for spec in wanted {
+            all.push(builder.container(spec));
+        }
 
         // Only init containers keep the order of the spec (`normalizeStatus` in
         // pkg/kubelet/status/status_manager.go).
@@ -195,7 +197,7 @@ pub(crate) fn with_recursive_read_only(
     status: &mut PodStatus,
     is_possible: impl Fn(&str) -> bool,
 ) {
-    for pod_container in pod_containers(pod) {
+    for pod_container in &pod_containers(pod) {
         let c = &pod_container.container;
         for (index, mount) in c.volume_mounts.iter().flatten().enumerate() {
             if mount.recursive_read_only.as_deref() != Some("IfPossible")

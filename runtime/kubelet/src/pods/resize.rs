@@ -217,6 +217,7 @@ pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus, 
         }
     }
 
+    status.allocated_resources = totals::allocated(pod);
     if pod_sync.view.sandbox().is_some() {
         status.resources = resize.sandbox.requirements.get();
     }
@@ -225,9 +226,10 @@ pub(super) fn report(pod_sync: &PodSync<'_>, pod: &Pod, status: &mut PodStatus, 
         let old = pod.status.as_ref().filter(|_| resize.started.is_some());
         let is_running = status.phase.as_deref() == Some("Running");
         let in_force = old.and_then(|old| old.resources.clone());
-        status.resources = in_force.or_else(|| Some(totals::of_containers(pod, is_running)));
+        let allocated = status.allocated_resources.clone();
+        status.resources =
+            in_force.or_else(|| Some(totals::of_containers(pod, allocated, is_running)));
     }
-    status.allocated_resources = totals::allocated(pod);
 
     let mut add = |type_: &str, generation, reason: Option<&str>, message: Option<&String>| {
         status

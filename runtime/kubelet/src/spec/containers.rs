@@ -67,22 +67,33 @@ impl RestartPolicy {
 /// # Ok::<(), serde_json::Error>(())
 /// ```
 pub fn pod_containers(pod: &Pod) -> Vec<PodContainer<'_>> {
-    let ephemeral = ephemeral_containers(pod).map(PodContainer::ephemeral);
-    permanent_containers(pod).chain(ephemeral).collect()
+    // An item takes kilobytes, so none passes through an iterator, and there is no spare room.
+    let count = permanent_containers(pod).count() + ephemeral_containers(pod).count();
+    let mut all = Vec::with_capacity(count);
+    for (role, container) in permanent_containers(pod) {
+        let container = Cow::Borrowed(container);
+        all.push(PodContainer { role, container });
+    }
+    for container in ephemeral_containers(pod) {
+        all.push(PodContainer::ephemeral(container));
+    }
+    all
 }
 
 /// Returns the pod's container with the given name.
 pub fn pod_container<'a>(pod: &'a Pod, name: &str) -> Option<PodContainer<'a>> {
+    if let Some((role, container)) = permanent_containers(pod).find(|(_, c)| c.name == name) {
+        let container = Cow::Borrowed(container);
+        return Some(PodContainer { role, container });
+    }
+
     // The conversion of an ephemeral container is costly, so only the one that is wanted gets it.
-    let permanent = permanent_containers(pod).find(|c| c.name() == name);
-    permanent.or_else(|| {
-        let ephemeral = ephemeral_containers(pod).find(|c| c.name == name);
-        ephemeral.map(PodContainer::ephemeral)
-    })
+    let ephemeral = ephemeral_containers(pod).find(|c| c.name == name);
+    ephemeral.map(PodContainer::ephemeral)
 }
 
 /// Returns the init containers and sidecars, and then the main containers.
-fn permanent_containers(pod: &Pod) -> impl Iterator<Item = PodContainer<'_>> {
+pub(crate) fn permanent_containers(pod: &Pod) -> impl Iterator<Item = (ContainerRole, &Container)> {
     let spec = pod.spec.as_ref();
     let init = spec
         .and_then(|spec| spec.init_containers.as_deref())
@@ -98,10 +109,7 @@ fn permanent_containers(pod: &Pod) -> impl Iterator<Item = PodContainer<'_>> {
         (role, c)
     });
     let main = main.iter().map(|c| (ContainerRole::Main, c));
-    init.chain(main).map(|(role, container)| PodContainer {
-        role,
-        container: Cow::Borrowed(container),
-    })
+    init.chain(main)
 }
 
 fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = &EphemeralContainer> {

@@ -6,7 +6,7 @@ use crate::{
         history::History,
         record::{EndCause, Life},
     },
-    spec::containers::{ContainerRole, can_restart_all, pod_containers},
+    spec::containers::{ContainerRole, can_restart_all, permanent_containers, pod_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
 use luthier_env::WallTime;
@@ -119,11 +119,10 @@ impl ConditionInputs<'_> {
         roles: &[ContainerRole],
         fit: impl Fn(ContainerRole, &ContainerStatus) -> bool,
     ) -> String {
-        let names: Vec<_> = pod_containers(self.pod)
-            .into_iter()
-            .filter(|m| roles.contains(&m.role))
-            .filter(|m| !self.find(m.name()).is_some_and(|s| fit(m.role, s)))
-            .map(|m| m.name().to_owned())
+        let names: Vec<_> = permanent_containers(self.pod)
+            .filter(|(role, _)| roles.contains(role))
+            .filter(|(role, c)| !self.find(&c.name).is_some_and(|s| fit(*role, s)))
+            .map(|(_, c)| c.name.as_str())
             .collect();
         names.join(" ")
     }

@@ -3,7 +3,7 @@
 use super::StatusContext;
 use crate::{
     lifecycle::actions::PodActions,
-    spec::containers::{ContainerRole, pod_containers},
+    spec::containers::{ContainerRole, permanent_containers},
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
@@ -41,8 +41,8 @@ pub(super) fn phase(
     }
 
     // Init containers run again in a new sandbox, and after a restart of all containers.
-    let mut with_roles = inits.iter().zip(pod_containers(pod));
-    if with_roles.any(|(status, spec)| spec.role == ContainerRole::Init && is_running(status)) {
+    let mut with_roles = inits.iter().zip(permanent_containers(pod));
+    if with_roles.any(|(status, (role, _))| role == ContainerRole::Init && is_running(status)) {
         return "Pending";
     }
 

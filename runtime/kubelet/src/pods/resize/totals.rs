@@ -14,15 +14,20 @@ pub(super) fn allocated(pod: &Pod) -> Option<ResourceList> {
     list(pod, Side::Requests, |_| true)
 }
 
-/// Returns the `resources` of a pod without `spec.resources`. While it runs they describe its
-/// cgroup, which has a limit only if every container has.
-pub(super) fn of_containers(pod: &Pod, is_running: bool) -> ResourceRequirements {
+/// Returns the `resources` of a pod without `spec.resources`, given its [`allocated`] ones. While it
+/// runs they describe its cgroup, which has a limit only if every container has.
+pub(super) fn of_containers(
+    pod: &Pod,
+    mut allocated: Option<ResourceList>,
+    is_running: bool,
+) -> ResourceRequirements {
     let is_of_cgroup = |name: &str| matches!(name, "cpu" | "memory");
     let is_enforced = |name: &str| is_of_cgroup(name) && total_limit(pod, name).is_some();
+    if let Some(requests) = &mut allocated {
+        requests.retain(|name, _| !is_running || is_of_cgroup(name));
+    }
     ResourceRequirements {
-        requests: list(pod, Side::Requests, |name| {
-            !is_running || is_of_cgroup(name)
-        }),
+        requests: allocated.filter(|requests| !requests.is_empty()),
         limits: list(pod, Side::Limits, |name| !is_running || is_enforced(name)),
         claims: None,
     }
@@ -94,17 +99,32 @@ mod tests {
     }
 
     #[test]
+    fn running_pod_reports_only_the_requests_of_its_cgroup() {
+        let storage = json!({"requests": {"ephemeral-storage": "1Gi"}});
+        let requests = |other, is_running| {
+            let pod = pod(storage.clone(), other);
+            json!(of_containers(&pod, allocated(&pod), is_running).requests)
+        };
+        assert_eq!(
+            requests(json!({"requests": {"cpu": "1"}}), true),
+            json!({"cpu": "1"})
+        );
+        assert_eq!(requests(json!({}), true), Value::Null);
+        assert_eq!(requests(json!({}), false), storage["requests"]);
+    }
+
+    #[test]
     fn running_pod_reports_only_the_limits_of_its_cgroup() {
         let pod = pod(
             json!({"limits": {"cpu": "1", "memory": "1Mi", "ephemeral-storage": "1Gi"}}),
             json!({"limits": {"cpu": "500m"}}),
         );
         assert_eq!(
-            json!(of_containers(&pod, true)),
+            json!(of_containers(&pod, allocated(&pod), true)),
             json!({"limits": {"cpu": "1500m"}})
         );
         assert_eq!(
-            json!(of_containers(&pod, false).limits),
+            json!(of_containers(&pod, allocated(&pod), false).limits),
             json!({"cpu": "1500m", "memory": "1Mi", "ephemeral-storage": "1Gi"})
         );
     }
