@@ -519,7 +519,7 @@ fn report_loopback(cx: &Context, network: &Network) {
     let message = is_unreachable.then(|| {
         format!(
             "the hostIP of this node's pods is {}, at which a pod calls itself, because the node \
-             cannot have a private address (docs/start/named-clusters.md). If pods must reach \
+             cannot have a private address (docs/operate/addresses.md). If pods must reach \
              their node, give {NODE_ADDRESS} an address other than loopback",
             cx.address
         )
