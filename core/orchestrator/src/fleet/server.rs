@@ -432,7 +432,7 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
             env,
             &store,
             &address,
-            leader::adding_user_loops(self.loops, api, gate.clone()),
+            leader::adding_user_loops(self.loops, api, gate.clone(), store.clone()),
             Mirrors {
                 work,
                 census,

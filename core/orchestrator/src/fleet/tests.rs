@@ -11,6 +11,7 @@ mod containers;
 mod contract;
 mod copies;
 mod damage;
+mod deposal;
 mod details;
 mod dispatch;
 mod floods;

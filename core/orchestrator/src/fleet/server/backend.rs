@@ -8,6 +8,7 @@ mod servers;
 
 pub(super) use membership::{Membership, Open, open_plugged, open_raft};
 pub(super) use ports::Ports;
+pub(super) use servers::address_of;
 
 use crate::{
     Mirror,

@@ -2,6 +2,7 @@
 //! eviction, policies, leases, gangs and those of the user.
 
 mod candidacy;
+mod deposal;
 mod eviction;
 mod gangs;
 mod leases;
@@ -26,9 +27,10 @@ use crate::{
     },
     scheduling::{Restraint, Rules},
 };
-use candidacy::{Candidacy, end_earlier_term};
+use candidacy::Candidacy;
+use deposal::{depose_silent_leaders, end_earlier_term};
 use eviction::Eviction;
-use futures::future::join;
+use futures::future::join3;
 use gangs::Gangs;
 use leases::Leases;
 use luthier_core::{Leadership, MemoryCache, MetricRecorder, Options, Runner, lead};
@@ -95,6 +97,17 @@ pub(super) fn campaign<W: Spec>(
             }
         }
     };
+    let deposals = {
+        let env = env.clone();
+        let servers = mirrors.servers.clone();
+        let stopped = stop.cancelled();
+        async move {
+            luthier_env::select! {
+                () = stopped => {}
+                never = depose_silent_leaders(&env, &servers) => match never {},
+            }
+        }
+    };
     let (own, store) = (env.clone(), store.clone());
     let loops = move |term: &Leadership| {
         let mut runner = Runner::new(own.clone());
@@ -130,7 +143,7 @@ pub(super) fn campaign<W: Spec>(
             inheritance.await;
             terms.await
         };
-        drop(join(terms, readiness).await);
+        drop(join3(terms, readiness, deposals).await);
     }))
 }
 

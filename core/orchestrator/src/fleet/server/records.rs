@@ -25,6 +25,8 @@ pub(super) const LAPSES: &str = "fleet/lapses/";
 /// The prefix of each invitation to a stream, which is under a lease.
 pub(super) const STREAMS: &str = "fleet/streams/";
 pub(super) const LEADER: &str = "fleet/leader";
+/// The prefix of a mark for each term that has ended before its lease, under which the mark is.
+pub(super) const DEPOSED: &str = "fleet/leader-deposed/";
 /// The prefix of each server's addresses, unless the store is Raft.
 pub(super) const SERVERS: &str = "fleet/servers/";
 /// The key for which servers compete to compact the store, unless it is Raft.

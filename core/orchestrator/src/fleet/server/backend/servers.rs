@@ -181,7 +181,7 @@ async fn member_at(store: &RaftStore, address: &str) -> Result<Option<MemberStat
 
 /// Returns the address that a member advertises. Until it has published one, that follows from
 /// Raft's, which has the next port.
-pub(super) fn address_of(member: &MemberStatus) -> String {
+pub(in crate::fleet::server) fn address_of(member: &MemberStatus) -> String {
     let derived = || {
         let (host, port) = member.address.rsplit_once(':')?;
         Some(format!(

@@ -1,17 +1,18 @@
 //! A server's part in the election of the one that schedules.
 //!
 //! A term begins by reading all work. If that load made the leader miss a renewal, each term would
-//! end before its first decision. So the lease grows with the work.
+//! end before its first decision. So the lease grows with the work. Only the silence of Raft's own
+//! thread ends a term sooner.
 
 use crate::{
     ConditionalElector, StoreElector,
-    fleet::server::{backend::Servers, census::Census, records::LEADER},
+    fleet::server::{census::Census, records::LEADER},
 };
 use async_trait::async_trait;
 use luthier_core::{Elector, Leadership};
-use luthier_env::{Env, error_chain};
+use luthier_env::Env;
 use luthier_membership::ServerMonitor;
-use luthier_store::{Compare, Delete, KeyRange, Result, Store, StoreExt, Txn};
+use luthier_store::{Result, Store};
 use std::{fmt, sync::Arc, time::Duration};
 
 const MIN_TTL_SECONDS: u64 = 6;
@@ -39,26 +40,6 @@ impl Candidacy {
             elector: ConditionalElector::new(env, elector, move || monitor.may_lead(LEADER)),
             census,
         })
-    }
-}
-
-/// Ends the term that an earlier process of this server has left behind, so that work need not wait
-/// for its lease. Only the lock of a Raft directory proves that the process has ended.
-pub(super) async fn end_earlier_term(store: &dyn Store, servers: &Servers, address: &str) {
-    let end = async {
-        let held = store.get(LEADER).await?.filter(|kv| kv.value == address);
-        if let Some(kv) = held {
-            let unchanged = Compare::modified(LEADER, kv.modified);
-            let delete = Delete::new(KeyRange::one(LEADER));
-            store.txn(Txn::new().when(unchanged).then(delete)).await?;
-        }
-        Ok::<_, luthier_store::Error>(())
-    };
-    if matches!(servers, Servers::Raft(_))
-        && let Err(error) = end.await
-    {
-        let cause = error_chain(&error);
-        tracing::debug!(cause, "an earlier term of this server is left to expire");
     }
 }
 

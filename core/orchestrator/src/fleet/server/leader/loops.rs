@@ -5,6 +5,7 @@
 
 mod executor;
 
+use super::deposal::deposed_leaders_stopped;
 use crate::{
     fleet::{
         address::Address,
@@ -24,6 +25,7 @@ use luthier_core::{ControlLoop, Leadership, Options, Runner};
 use luthier_env::{Backoff, Cancel, CancelOnDrop, Disk, Env, Impact};
 use luthier_membership::Role;
 use luthier_pki::JoinToken;
+use luthier_store::Store;
 use luthier_store_raft::Tls;
 use std::{
     io,
@@ -123,6 +125,7 @@ pub(in crate::fleet::server) fn adding_user_loops<W: Spec>(
     loops: Vec<Arc<UserLoop<W>>>,
     api: Arc<Api<W>>,
     gate: Arc<Gate>,
+    store: Arc<dyn Store>,
 ) -> impl Fn(&mut Runner, &Leadership) {
     move |runner, term| {
         if loops.is_empty() {
@@ -130,7 +133,7 @@ pub(in crate::fleet::server) fn adding_user_loops<W: Spec>(
         }
         let gate = gate.in_process(Arc::new(api.fenced(term)));
         let token = api.authority.token(Role::Reader);
-        if let Err(error) = add(&api.env, runner, &loops, term, gate, token) {
+        if let Err(error) = add(&api.env, runner, &loops, term, gate, token, &store) {
             tracing::error!(?error, "cannot start the control loops");
         }
     }
@@ -145,6 +148,7 @@ fn add<W: Spec>(
     term: &Leadership,
     gate: Arc<Gate>,
     token: &JoinToken,
+    store: &Arc<dyn Store>,
 ) -> Result<()> {
     let (pipes, mut sockets) = mpsc::channel(BACKLOG_CONNECTIONS);
     let sockets = stream::poll_fn(move |cx| sockets.poll_recv(cx));
@@ -161,8 +165,13 @@ fn add<W: Spec>(
     for one in loops.iter().cloned() {
         let client = Client::over(connection.sibling());
         let term = term.clone();
-        runner.service(one.type_name, |env, stop| {
-            one.supervise(env, client, term, stop)
+        let store = store.clone();
+        runner.service(one.type_name, |env, stop| async move {
+            luthier_env::select! {
+                () = stop.cancelled() => return,
+                () = deposed_leaders_stopped(&env, store) => {}
+            }
+            one.supervise(env, client, term, stop).await;
         });
     }
     Ok(())
