@@ -39,7 +39,7 @@ use luthier_macros::compiled_once;
 use luthier_membership::{Authority, Caller, Continuity, Role, Session};
 use serde::Deserialize;
 use serde_json::value::to_raw_value;
-use std::{io, net::SocketAddr, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{io, ops::ControlFlow, sync::Arc, time::Duration};
 use tokio::{
     io::AsyncReadExt,
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -399,20 +399,18 @@ impl Gate {
             Ok(_) => self.authority.position().await,
             Err(_) => None,
         };
-        let mut addresses = match &self.servers {
+        let (servers, names) = match &self.servers {
             Some(servers) => {
                 let is_frequent = session.role().is_none();
                 self.addresses
                     .get(self.env.now(), servers, is_frequent)
                     .await
             }
-            None => vec![],
+            None => Default::default(),
         };
-        let servers = addresses.iter().flat_map(|text| text.parse()).collect();
-        addresses.retain(|text| text.parse::<SocketAddr>().is_err());
         Response {
             servers,
-            names: addresses,
+            names,
             is_unknown_request: result.is_err().then_some(is_unknown_request),
             result: result.map_err(|error| refusal(&error)),
             position,

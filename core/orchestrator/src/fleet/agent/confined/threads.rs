@@ -93,7 +93,7 @@ impl Threads {
         call: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         let (begin, mut begun) = oneshot::channel();
-        let (finish, finished) = oneshot::channel();
+        let (finish, mut finished) = oneshot::channel();
         let span = tracing::Span::current();
         let job = move || {
             if begin.send(()).is_ok() {
@@ -105,10 +105,15 @@ impl Threads {
         self.jobs
             .send(Box::new(job))
             .expect("this value should hold the receiver");
-        while self.shared.env.timeout(PATIENCE, &mut begun).await.is_err() {
-            self.grow_if_stalled()?;
-        }
-        let result = finished.await.map_err(io::Error::other)?;
+        // Only the end of the job wakes this task, since a wake-up costs more than most polls.
+        let result = loop {
+            match self.shared.env.timeout(PATIENCE, &mut finished).await {
+                Ok(result) => break result,
+                Err(_) if begun.try_recv().is_ok() => break finished.await,
+                Err(_) => self.grow_if_stalled()?,
+            }
+        };
+        let result = result.map_err(io::Error::other)?;
         Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 

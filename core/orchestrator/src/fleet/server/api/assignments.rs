@@ -19,7 +19,7 @@ use crate::{
 };
 use futures::{FutureExt, StreamExt, stream::BoxStream};
 use luthier_core::{Cache, Delta};
-use luthier_env::{Env, MonotonicTime, Task, lock};
+use luthier_env::{Env, HashMap, MonotonicTime, Task, lock};
 use luthier_membership::Permit;
 use luthier_store::Revision;
 use std::{
@@ -28,6 +28,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 use tokio::{sync::Semaphore, task::yield_now};
 
@@ -36,13 +37,16 @@ use tokio::{sync::Semaphore, task::yield_now};
 const MAX_OPENING_SESSIONS: usize = 4;
 /// The changes of work after which a delta is sent, although more are ready.
 const MAX_DELTA_CHANGES: usize = 4096;
+/// Renewals are due at multiples of this time, a little early. Those of many agents then share
+/// the wake-ups of threads and a sync of the store, which cost more than the rest of a heartbeat.
+const RENEWAL_GRID: Duration = Duration::from_millis(10);
 
 pub(super) struct Sessions<W> {
     env: Env,
     work: Mirror<Entry<W>>,
     streams: Arc<Streams>,
     /// The sessions between two heartbeats, by agent.
-    idle: Arc<Mutex<BTreeMap<String, Session<W>>>>,
+    idle: Arc<Mutex<HashMap<String, Session<W>>>>,
     /// It starts at random, so that no digest of another server or start is taken for one of these.
     next_digest: AtomicU64,
     opening: Semaphore,
@@ -148,7 +152,7 @@ impl<W: Spec> Sessions<W> {
         Ok(Renewal {
             epoch: permit.epoch,
             offer: offer.clone(),
-            next: self.env.now() + HEARTBEAT_INTERVAL,
+            next: align(self.env.now() + HEARTBEAT_INTERVAL),
         })
     }
 
@@ -223,6 +227,12 @@ impl<W> Drop for Sessions<W> {
     }
 }
 
+/// Returns the last multiple of [`RENEWAL_GRID`] up to `time`.
+fn align(time: MonotonicTime) -> MonotonicTime {
+    let excess = time.0.as_nanos() % RENEWAL_GRID.as_nanos();
+    MonotonicTime(time.0 - Duration::from_nanos(excess as u64))
+}
+
 /// Waits for a change of a run, and adds those that are ready. Dropping the future loses none.
 async fn next_changes<W: Spec>(
     changes: &mut BoxStream<'static, Delta<Record<Entry<W>>>>,
@@ -243,7 +253,7 @@ async fn next_changes<W: Spec>(
 }
 
 /// Drops the sessions of agents that have left, since changes would pile up in them.
-async fn expire<W>(env: Env, idle: Arc<Mutex<BTreeMap<String, Session<W>>>>) {
+async fn expire<W>(env: Env, idle: Arc<Mutex<HashMap<String, Session<W>>>>) {
     loop {
         let began = env.now();
         env.sleep(EXCHANGE_TIMEOUT).await;

@@ -4,15 +4,18 @@
 
 use crate::fleet::server::backend::Servers;
 use luthier_env::{MonotonicTime, lock};
-use std::{sync::Mutex, time::Duration};
+use std::{net::SocketAddr, sync::Mutex, time::Duration};
 
 const MAX_AGE: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct Addresses(Mutex<Option<Reading>>);
 
+/// The IP addresses of the servers, and the `HOST:PORT` of those that advertise a name.
+type Listed = (Vec<SocketAddr>, Vec<String>);
+
 struct Reading {
-    addresses: Vec<String>,
+    addresses: Listed,
     was_alone: bool,
     expires: MonotonicTime,
 }
@@ -25,7 +28,7 @@ impl Addresses {
         now: MonotonicTime,
         servers: &Servers,
         is_frequent: bool,
-    ) -> Vec<String> {
+    ) -> Listed {
         let is_alone = matches!(servers, Servers::Raft(store) if store.is_alone());
         if let Some(last) = &*lock(&self.0)
             && now < last.expires
@@ -35,7 +38,10 @@ impl Addresses {
             return last.addresses.clone();
         }
 
-        let addresses = servers.addresses().await;
+        let mut names = servers.addresses().await;
+        let ips = names.iter().flat_map(|text| text.parse()).collect();
+        names.retain(|text| text.parse::<SocketAddr>().is_err());
+        let addresses = (ips, names);
         *lock(&self.0) = Some(Reading {
             addresses: addresses.clone(),
             was_alone: is_alone,
