@@ -175,8 +175,11 @@ pub(crate) struct Rules {
 ///   few, and those for which a host has room. The rest follow at 1,024 in 10 s, which delays a
 ///   scheduler that overcommits or decides by name. Beyond 32 kinds of waiting workloads, that also
 ///   holds for decisions by their labels, annotations, images or priorities.
-/// - A change of a host costs time for each distinct set of constraints that waits. So does a change
-///   of a workload, except for selectors that match at most 64 hosts, and not that workload's.
+/// - A change costs an attempt for each distinct set of constraints that waits. Selectors are the
+///   exception: beyond 32 for a host, its room is offered only to workloads that select it and fit
+///   there, and the others follow like the rest above.
+/// - The bindings of a long backlog of one priority are written host by host, and not by age. Those
+///   not yet sent are withdrawn when a workload precedes them, or when they or a host change.
 /// - No room is kept for a waiting workload, so a steady supply of smaller ones can overtake it.
 /// - Workloads are placed one by one, not in gangs. A decision that asks an extender is refused,
 ///   and fails the check `binding`.

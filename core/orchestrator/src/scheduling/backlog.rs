@@ -13,8 +13,11 @@
 //!
 //! Preemptors that wait for their victims have lines of their own. Otherwise an event would have to
 //! pass through all of them to reach the first workload that has yet to find any.
+//!
+//! Selectors may be unique to each workload. Those beyond the first few wait in the module `pool`.
 
 mod line;
+mod pool;
 mod reach;
 mod turns;
 
@@ -24,10 +27,11 @@ use super::{
     rooms::Rooms,
 };
 use crate::panics::guarded;
-use line::{Lane, Line};
+use line::{Lane, Line, fits};
 use luthier_env::{Backoff, HashMap, MonotonicTime};
 use luthier_sched::{Event, LabelMap, PodInfo, PodUid, Rejection, Resources, Scheduler, Snapshot};
 use luthier_store::Revision;
+use pool::Pools;
 use reach::Reach;
 use std::{
     cmp::Reverse,
@@ -65,6 +69,7 @@ pub(super) struct Backlog {
     /// so that a burst of events wakes the same front.
     lines: BTreeMap<u64, Line>,
     reach: Reach,
+    pools: Pools,
     sweep_at: Option<MonotonicTime>,
     /// An event may have passed over the resting workloads that are due by this time.
     passed_over: MonotonicTime,
@@ -83,6 +88,8 @@ struct Waiting {
     shape: Option<u64>,
     /// Whether its last attempt has claimed the room of victims.
     has_claim: bool,
+    /// Whether its last refusal has put it in the pool of its priority, instead of its own line.
+    is_pooled: bool,
     /// The last refusal, if it was then at the front of its line. It has bits for every host.
     rejection: Option<Box<Rejection>>,
     backoff: Duration,
@@ -116,6 +123,9 @@ impl Waiting {
 
     /// Returns the key of its line.
     fn line(&self) -> Option<u64> {
+        if self.is_pooled {
+            return Some(pool::key(self.pod.priority));
+        }
         self.shape.map(|shape| shape ^ u64::from(self.has_claim))
     }
 
@@ -218,6 +228,7 @@ impl Backlog {
             extras,
             shape: None,
             has_claim: false,
+            is_pooled: false,
             rejection: None,
             backoff: Duration::ZERO,
             due: MonotonicTime::default(),
@@ -251,8 +262,23 @@ impl Backlog {
         self.all.is_empty()
     }
 
-    /// Begins the next attempt, which ends with `remove`, `refused`, `failed`, `shelve` or `defer`.
-    pub(super) fn pop(&mut self, now: MonotonicTime) -> Option<Arc<PodInfo>> {
+    pub(super) fn rank(&self, uid: &PodUid) -> Option<Rank> {
+        self.all.get(uid).map(Waiting::rank)
+    }
+
+    /// Returns whether `uid` has the constraints of `other`, and requests at least as much.
+    pub(super) fn is_no_easier(&self, uid: &PodUid, other: &PodUid) -> bool {
+        let both = self.all.get(uid).zip(self.all.get(other));
+        both.is_some_and(|(own, other)| {
+            own.shape.is_some()
+                && own.shape == other.shape
+                && own.pod.priority <= other.pod.priority
+                && fits(&other.pod.requests, &own.pod.requests)
+        })
+    }
+
+    /// Makes the workloads ready whose time has come, or for which room has opened.
+    pub(super) fn wake_due(&mut self, now: MonotonicTime, rooms: &Rooms) {
         if self.next_sweep().is_some_and(|due| due <= now) {
             self.sweep(now);
         }
@@ -264,8 +290,17 @@ impl Backlog {
             self.wake(&uid.clone());
         }
         self.wake_loosened();
+        self.fill_openings(rooms);
+    }
 
-        let (_, _, uid) = self.ready.first(&self.queues)?.clone();
+    /// Returns the rank of the workload whose attempt is next.
+    pub(super) fn first(&self) -> Option<&Rank> {
+        self.ready.first(&self.queues)
+    }
+
+    /// Begins the next attempt, which ends with `remove`, `refused`, `failed`, `shelve` or `defer`.
+    pub(super) fn pop(&mut self) -> Option<Arc<PodInfo>> {
+        let (_, _, uid) = self.first()?.clone();
         self.withdraw(&uid);
         self.get(&uid).cloned()
     }
@@ -288,8 +323,13 @@ impl Backlog {
             .unwrap_or_else(|| waiting.choose_shape(&self.lines));
         waiting.shape = Some(shape);
         waiting.has_claim = has_claim;
+        waiting.is_pooled = !has_claim
+            && matches!(waiting.kind, Kind::Single)
+            && !self.lines.contains_key(&shape)
+            && self.reach.is_crowded(&waiting.pod, why, cluster);
         let key = waiting.line().unwrap_or(shape);
         match &waiting.kind {
+            _ if waiting.is_pooled => self.pools.add(waiting.pod.priority),
             Kind::Single => self.reach.refused(key, &waiting.pod, why, cluster),
             Kind::Gang(_) => self.reach.widen(key),
             Kind::Resize(host) => self.reach.confine(key, host),
@@ -407,10 +447,13 @@ impl Backlog {
             Event::PodRemoved(old) | Event::PodResized { old, .. } if old.apart.is_empty() => {
                 self.reach.lines_on(host)
             }
-            _ => self.lines.keys().copied().collect(),
+            _ => self.reach.lines(),
         };
 
         let may_add_room = !matches!(event, Event::PodPlaced(_));
+        if may_add_room {
+            self.open(host);
+        }
         let mut helped = vec![];
         for key in concerned {
             let Some(line) = self.lines.get_mut(&key) else {
@@ -500,8 +543,10 @@ impl Backlog {
             if line.is_empty() {
                 self.lines.remove(&key);
                 self.reach.remove(key);
+                self.pools.remove(key);
             }
         }
+        self.pools.left(uid);
 
         let timer = (waiting.due, uid.clone());
         self.resting.remove(&timer);

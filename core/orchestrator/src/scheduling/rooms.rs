@@ -208,14 +208,14 @@ impl Rooms {
     pub(super) fn holds_instead(&self, pod: &PodInfo, uid: &PodUid) -> bool {
         let gap = self.get(uid).and_then(|room| {
             let yielded = room.pod.requests.clone().with_pods(1);
-            self.gap(pod, room.node, &yielded)
+            self.gap(&pod.requests, room.node, &yielded)
         });
         gap.is_some_and(|gap| missing_share(&pod.requests, &gap) == 0)
     }
 
     /// Returns the largest share of a request of `pod` that `node` lacks now.
     pub(super) fn shortfall(&self, pod: &PodInfo, node: NodeId) -> i128 {
-        let gap = self.gap(pod, node, &Resources::default());
+        let gap = self.gap(&pod.requests, node, &Resources::default());
         missing_share(&pod.requests, &gap.unwrap_or_default())
     }
 
@@ -236,11 +236,28 @@ impl Rooms {
         let nothing = Resources::default();
         let as_they_are = self.cluster.nodes().iter().map(|node| (node, &nothing));
         let all = as_they_are.chain(yielded.iter().map(|(node, sum)| (*node, sum)));
-        all.filter_map(|(node, yielded)| self.gap(pod, node, yielded))
+        all.filter_map(|(node, yielded)| self.gap(&pod.requests, node, yielded))
             .collect()
     }
 
-    fn gap(&self, pod: &PodInfo, node: NodeId, yielded: &Resources) -> Option<Resources> {
+    /// Returns all that is free on `node` without the pods below `priority`, if it then has a slot.
+    pub(super) fn gap_for(&self, priority: i32, node: NodeId) -> Option<Resources> {
+        let mut yielded = Resources::default();
+        let mut from = (i32::MIN, node);
+        while let Some(((lower, _), _)) = self.loads.range(from..).next()
+            && *lower < priority
+        {
+            if let Some(load) = self.loads.get(&(*lower, node)) {
+                add(&mut yielded, load, 1);
+                yielded.pods += load.pods;
+            }
+            from = (lower + 1, node);
+        }
+        self.gap(&self.cluster.info(node)?.allocatable, node, &yielded)
+    }
+
+    /// Returns the free amounts on `node` of the resources that `kinds` has.
+    fn gap(&self, kinds: &Resources, node: NodeId, yielded: &Resources) -> Option<Resources> {
         let cluster = &self.cluster;
         let free = |columns: &ResourceColumns, yielded: i64| {
             let kept = columns.requested[node.index()].saturating_sub(yielded);
@@ -257,7 +274,7 @@ impl Rooms {
             free(cluster.memory(), yielded.memory),
         );
         gap.ephemeral_storage = free(cluster.ephemeral_storage(), yielded.ephemeral_storage);
-        for name in pod.requests.others.keys() {
+        for name in kinds.others.keys() {
             let yielded = yielded.others.get(name).copied().unwrap_or(0);
             let amount = cluster
                 .other(name)

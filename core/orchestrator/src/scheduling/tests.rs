@@ -1,11 +1,15 @@
 //! The order and the cost of long backlogs.
 
+mod ahead;
+mod crowds;
+
 use super::*;
 use luthier_core::{Options, Runner};
 use luthier_env::Cancel;
 use luthier_sched::Resources;
 use luthier_sched::{
-    Decision, Event, Explanation, Framework, NodeSelector, Rejection, Snapshot, plugins,
+    Decision, Event, Explanation, Framework, NodeSelector, NodeTerm, Operator, Rejection,
+    Requirement, Snapshot, plugins,
 };
 use luthier_store::MemoryStore;
 use serde::Deserialize;
@@ -21,9 +25,12 @@ struct Job {
     cpu: i64,
     memory: i64,
     priority: i32,
+    never_preempts: bool,
     label: String,
     /// The pool of hosts, unless it is `jobs`.
     pool: Option<String>,
+    /// Whether its selector also excludes a pool that is named like its label.
+    has_own_selector: bool,
     host: Option<String>,
     /// The host that it has last left.
     left: Option<String>,
@@ -31,13 +38,16 @@ struct Job {
 
 impl Workload for Job {
     fn describe(&self, pod: PodInfo) -> PodInfo {
+        let pool = self.pool.as_deref().unwrap_or("jobs");
+        let mut requirements = vec![Requirement::new("pool", Operator::In, [pool])];
+        if self.has_own_selector {
+            requirements.push(Requirement::new("pool", Operator::NotIn, [&*self.label]));
+        }
         pod.with_requests(Resources::new(self.cpu, self.memory))
             .with_priority(self.priority)
+            .with_never_preempt(self.never_preempts)
             .with_label("label", &*self.label)
-            .with_selector(NodeSelector::label(
-                "pool",
-                self.pool.as_deref().unwrap_or("jobs"),
-            ))
+            .with_selector(NodeSelector::any([NodeTerm::labels(requirements)]))
     }
 
     fn host(&self) -> Option<&str> {

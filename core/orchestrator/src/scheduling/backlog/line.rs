@@ -55,6 +55,10 @@ impl Line {
         self.lanes.get(&queue)
     }
 
+    pub(super) fn lane_mut(&mut self, queue: QueueId) -> Option<&mut Lane> {
+        self.lanes.get_mut(&queue)
+    }
+
     pub(super) fn insert(&mut self, queue: QueueId, rank: Rank, pod: Arc<PodInfo>) {
         self.uniform.take_if(|requests| *requests != pod.requests);
         self.lanes.entry(queue).or_default().insert(rank, pod);
@@ -98,7 +102,7 @@ impl Line {
 
         let firsts = self.lanes.iter_mut().filter_map(|(own, lane)| {
             let after = (*own == queue).then_some(rank);
-            Some((*own, lane.first_fitting(after, &largest)?))
+            Some((*own, lane.first_fitting(after, &largest, |_| true)?))
         });
         firsts.collect()
     }
@@ -154,7 +158,13 @@ impl Lane {
         blocks.find_map(|block| Some(&block.members.get(block.behind(rank))?.0))
     }
 
-    fn first_fitting(&mut self, after: Option<&Rank>, gaps: &[Resources]) -> Option<Rank> {
+    /// Returns the first member behind `after` that one of `gaps` holds, and that `is_eligible`.
+    pub(super) fn first_fitting(
+        &mut self,
+        after: Option<&Rank>,
+        gaps: &[Resources],
+        is_eligible: impl Fn(&PodInfo) -> bool,
+    ) -> Option<Rank> {
         let has_gap = |requests: &Resources| gaps.iter().any(|gap| fits(requests, gap));
         let first = after.map_or(0, |rank| self.block_of(rank));
         for block in &mut self.blocks[first..] {
@@ -162,10 +172,17 @@ impl Lane {
                 continue;
             }
             let behind = &block.members[after.map_or(0, |rank| block.behind(rank))..];
-            if let Some((found, _)) = behind.iter().find(|(_, pod)| has_gap(&pod.requests)) {
+            let mut fitting = behind
+                .iter()
+                .filter(|(_, pod)| has_gap(&pod.requests))
+                .peekable();
+            let is_index_stale = fitting.peek().is_none();
+            if let Some((found, _)) = fitting.find(|(_, pod)| is_eligible(pod)) {
                 return Some(found.clone());
             }
-            block.index();
+            if is_index_stale {
+                block.index();
+            }
         }
         None
     }
@@ -203,7 +220,7 @@ fn keep_extremes(
     }
 }
 
-fn fits(requests: &Resources, room: &Resources) -> bool {
+pub(super) fn fits(requests: &Resources, room: &Resources) -> bool {
     requests.cpu <= room.cpu
         && requests.memory <= room.memory
         && requests.ephemeral_storage <= room.ephemeral_storage

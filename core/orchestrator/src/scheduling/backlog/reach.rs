@@ -11,6 +11,8 @@ use std::{
 
 /// The number of hosts above which a line is treated as if it could use any.
 const MAX_HOSTS_PER_LINE: usize = 64;
+/// The number of wide lines, or of those pinned to one host, from which a selector opens no other.
+const MAX_LINES_PER_HOST: usize = 32;
 const SELECTOR_PLUGIN: &str = "NodeAffinity";
 /// The filters whose verdict on a host does not depend on the pods of other hosts.
 const LOCAL_PLUGINS: [&str; 6] = [
@@ -46,7 +48,11 @@ impl Reach {
         why: &Rejection,
         cluster: &Snapshot,
     ) {
-        let Some(selector) = pod.selector.as_ref().filter(|_| is_local(pod, why)) else {
+        let Some(selector) = pod
+            .selector
+            .as_ref()
+            .filter(|_| is_enforced(why) && is_local(pod, why))
+        else {
             return self.widen(line);
         };
         if self.wide.contains(&line) || self.pinned.contains_key(&line) {
@@ -62,6 +68,22 @@ impl Reach {
             .extend(hosts.iter().map(|host| (Arc::clone(host), line)));
         let pod = Some(pod.clone());
         self.pinned.insert(line, Pinned { pod, hosts });
+    }
+
+    /// Returns whether `pod` waits only for room on the hosts that it selects, and many lines already
+    /// concern one of those.
+    pub(super) fn is_crowded(&self, pod: &PodInfo, why: &Rejection, cluster: &Snapshot) -> bool {
+        let may_be_crowded = self.wide.len() + self.pinned.len() >= MAX_LINES_PER_HOST;
+        let selector = pod.selector.as_ref();
+        let Some(selector) = selector.filter(|_| may_be_crowded && is_local(pod, why)) else {
+            return false;
+        };
+        let selected = cluster.select(selector);
+        if !is_enforced(why) || selected.len() > MAX_HOSTS_PER_LINE {
+            return self.wide.len() >= MAX_LINES_PER_HOST;
+        }
+        let mut hosts = selected.iter().map(|node| cluster.name(node));
+        hosts.any(|host| self.pinned_to(host).count() >= MAX_LINES_PER_HOST)
     }
 
     /// Records that `line` can only use `host`.
@@ -98,11 +120,19 @@ impl Reach {
     pub(super) fn lines_on(&self, host: &str) -> Vec<u64> {
         let mut lines = Vec::from_iter(self.wide.iter().copied());
         if !self.by_host.is_empty() {
-            let host = Arc::<str>::from(host);
-            let pinned = self.by_host.range((host.clone(), 0)..=(host, u64::MAX));
-            lines.extend(pinned.map(|(_, line)| line));
+            lines.extend(self.pinned_to(host));
         }
         lines
+    }
+
+    pub(super) fn lines(&self) -> Vec<u64> {
+        Vec::from_iter(self.wide.iter().chain(self.pinned.keys()).copied())
+    }
+
+    fn pinned_to(&self, host: &str) -> impl Iterator<Item = u64> {
+        let host = Arc::<str>::from(host);
+        let pinned = self.by_host.range((host.clone(), 0)..=(host, u64::MAX));
+        pinned.map(|(_, line)| *line)
     }
 
     pub(super) fn widen(&mut self, line: u64) {
@@ -111,11 +141,16 @@ impl Reach {
     }
 }
 
-/// Returns whether the scheduler has enforced the selector, and judged each host by itself.
+/// Returns whether the selector has ruled out any host.
+fn is_enforced(why: &Rejection) -> bool {
+    why.plugins().any(|name| name == SELECTOR_PLUGIN)
+}
+
+/// Returns whether the scheduler has judged each host by itself.
 fn is_local(pod: &PodInfo, why: &Rejection) -> bool {
     // A preemption also has to pass the filters that `why` has not reached.
     let has_peers = !(pod.near.is_empty() && pod.apart.is_empty() && pod.spread.is_empty());
     !has_peers
-        && why.plugins().any(|name| name == SELECTOR_PLUGIN)
+        && why.plugins().next().is_some()
         && why.plugins().all(|name| LOCAL_PLUGINS.contains(&name))
 }

@@ -1,12 +1,17 @@
 //! The preemptors whose victims are stopping, by name and by host.
 
-use luthier_sched::PodUid;
-use std::collections::{BTreeMap, BTreeSet};
+use luthier_sched::{PodInfo, PodUid, Rejection};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 #[derive(Default)]
 pub(super) struct Claims {
     all: BTreeMap<PodUid, Claim>,
     by_host: BTreeMap<String, BTreeSet<PodUid>>,
+    /// The last preemptor that has to go on waiting, with the reason, until any room is freed.
+    pub(super) last_wait: Option<(Arc<PodInfo>, Rejection)>,
 }
 
 pub(super) struct Claim {

@@ -82,7 +82,10 @@ impl<W: Workload> Planner<W> {
             rooms.any(|room| room.pod.priority < pod.priority)
         });
         let is_moving = self.known[&pod.uid].record.host().is_some();
-        let choice = self.choose_with_care(pod)?;
+        let choice = match claim.as_ref().and_then(|it| self.repeat_wait(pod, it)) {
+            Some(choice) => choice,
+            None => self.choose_with_care(pod)?,
+        };
         let has_found_room = match choice {
             Choice::Bind(_) => true,
             Choice::Preempt(..) => claim.is_none(),
@@ -106,6 +109,8 @@ impl<W: Workload> Planner<W> {
                 let cluster = &self.rooms.cluster;
                 self.backlog.refused(now, &pod.uid, &why, true, cluster);
                 plan.refused.push(pod.uid.0.to_string());
+                // A new claim may take the room of others.
+                self.claims.last_wait = claim.is_some().then(|| (pod.clone(), why));
                 plan.writes.extend(self.claim(pod, claim, host, &victims)?);
                 if !has_found_room {
                     self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
@@ -116,6 +121,15 @@ impl<W: Workload> Planner<W> {
             }
         }
         Ok(())
+    }
+
+    /// Lets `pod` keep its `claim` without asking the scheduler, if a like preemptor has just had to.
+    /// Each victim that stops makes all preemptors of its host compete, and few of them can win. A
+    /// claim that has become hopeless thus lasts until one of its victims has stopped.
+    fn repeat_wait(&self, pod: &PodInfo, claim: &Claim) -> Option<Choice> {
+        let (earlier, why) = self.claims.last_wait.as_ref()?;
+        let is_hopeless = self.backlog.is_no_easier(&pod.uid, &earlier.uid);
+        is_hopeless.then(|| Choice::Preempt(claim.host.clone(), vec![], why.clone()))
     }
 
     /// Parks a workload or a gang that fits nowhere. Its message `is_stale` if it had a claim.
