@@ -23,6 +23,8 @@ use std::{ops::Range, path::Path, process::ExitCode, time::Duration};
 pub(crate) const READY: &str = "ready";
 /// The environment variable with the agents' token.
 pub(crate) const TOKEN_VARIABLE: &str = "FLEET_TOKEN";
+/// The environment variable with the server that a further one joins, and the servers' token.
+pub(crate) const JOIN_VARIABLE: &str = "FLEET_JOIN";
 /// The environment variable that replaces the default scheduler, which spreads, with [`packing`].
 const PACKING_VARIABLE: &str = "FLEET_PACKING";
 
@@ -46,6 +48,10 @@ pub(crate) async fn server(
     if std::env::var_os(PACKING_VARIABLE).is_some() {
         builder = builder.with_scheduler(packing);
     }
+    let join = std::env::var(JOIN_VARIABLE).unwrap_or_default();
+    if let Some((first, token)) = join.split_once(' ') {
+        builder = builder.with_join(first, token);
+    }
     if let Some(queues) = queues {
         for queue in 0..queues.count {
             let settings = WorkQueue::new().with_weight(weight(queue));
@@ -58,9 +64,10 @@ pub(crate) async fn server(
     let server = builder.start().await?;
 
     println!(
-        "{READY} {} {}",
+        "{READY} {} {} {}",
         server.token(Role::Client),
-        server.token(Role::Agent)
+        server.token(Role::Agent),
+        server.token(Role::Server)
     );
     Err(server.stopped().await.into())
 }

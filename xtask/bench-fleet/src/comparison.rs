@@ -13,7 +13,7 @@ use luthier_orchestrator::fleet::{State, Work};
 
 /// The title of each row, its figure, and the factor by which the fleet should be below Nomad.
 const ROWS: [(&str, fn(&Figures) -> f64, f64); 4] = [
-    ("server's CPU time, ms", |it| it.cpu_millis, 30.0),
+    ("server's CPU time, ms", |it| it.cpu_millis, 50.0),
     ("server's memory, MB", |it| it.megabytes, 10.0),
     ("create until seen running, ms", |it| it.start_millis, 30.0),
     ("added to a job of 200 ms, ms", |it| it.added_millis, 10.0),

@@ -1,7 +1,7 @@
 //! A fleet of child processes, and the client's side of the load.
 
 use crate::{
-    children::{Queues, READY, TOKEN_VARIABLE},
+    children::{JOIN_VARIABLE, Queues, READY, TOKEN_VARIABLE},
     job::Job,
     usage::Usage,
 };
@@ -16,8 +16,8 @@ use luthier_orchestrator::fleet::{Client, ErrorKind, Machine, State, Work};
 use std::{fs, net::TcpListener, ops::Range, path::Path, process::Command, time::Duration};
 use tempfile::TempDir;
 
-/// It keeps a process within a common limit on file descriptors.
-const AGENTS_PER_PROCESS: usize = 2_500;
+/// Each agent has a thread for its driver, and Linux wakes one slowly among thousands of a process.
+const AGENTS_PER_PROCESS: usize = 500;
 const CLIENTS: usize = 16;
 const CREATES_IN_FLIGHT: usize = 64;
 const BATCH_WORKS: usize = 128;
@@ -28,15 +28,22 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The ports below the ephemeral ones, so that no agent takes the server's during a restart.
 const PORTS: Range<u16> = 20_000..32_000;
 
-/// One server and its agents. Dropping it kills them, and removes their files.
+/// The environment variable with another build of this program, for the servers and the agents.
+const PROGRAM_VARIABLE: &str = "FLEET_PROGRAM";
+
+/// Servers and their agents. Dropping it kills them, and removes their files.
 pub(crate) struct Fleet {
     env: Env,
     address: String,
     agent_token: String,
+    /// The build of an earlier release may not print it.
+    server_token: Option<String>,
     queues: Option<Queues>,
     clients: Vec<Client<Job>>,
     agents: Vec<Daemon>,
+    /// The first server, which leads, and whose usage is measured.
     server: Daemon,
+    further_servers: Vec<Daemon>,
     directory: TempDir,
     /// It is in memory, because real agents do not share the server's disk.
     agent_directory: TempDir,
@@ -65,6 +72,21 @@ impl Fleet {
         Ok(fleet)
     }
 
+    /// Returns once a further server votes.
+    pub(crate) fn add_server(&mut self) -> Outcome {
+        let token = self.server_token.as_ref();
+        let token = token.ok_or("the first server has printed no token for servers")?;
+        let number = self.further_servers.len();
+        let directory = self.directory.path().join(format!("server-{number}"));
+        fs::create_dir(&directory)?;
+
+        let mut command = child("child-server", &directory, &free_address()?)?;
+        command.env(JOIN_VARIABLE, format!("{} {token}", self.address));
+        let server = Daemon::start(command, &directory.join("log"), READY)?;
+        self.further_servers.push(server);
+        Ok(())
+    }
+
     /// Returns once one agent is live, which runs up to `slots` jobs as processes. Its files are on
     /// the server's disk, since it syncs the outcome of each.
     pub(crate) async fn start_with_processes(env: &Env, slots: usize) -> Outcome<Self> {
@@ -81,10 +103,11 @@ impl Fleet {
         let server = start_server(directory.path(), &address, queues)?;
 
         let log = server.log();
-        let tokens = log
-            .lines()
-            .find_map(|line| line.strip_prefix(READY)?.trim().split_once(' '));
-        let (client_token, agent_token) = tokens.ok_or("the server has printed no tokens")?;
+        let line = log.lines().find_map(|line| line.strip_prefix(READY));
+        let tokens = Vec::from_iter(line.unwrap_or_default().split_whitespace());
+        let [client_token, agent_token, ..] = tokens[..] else {
+            return Err("the server has printed no tokens".into());
+        };
         let machine = Machine::real(env, directory.path());
         let clients = (0..CLIENTS).map(|_| Client::new(&machine, &address, client_token));
 
@@ -93,9 +116,11 @@ impl Fleet {
             clients: clients.collect::<Result<_, _>>()?,
             address,
             agent_token: agent_token.to_owned(),
+            server_token: tokens.get(2).map(|token| (*token).to_owned()),
             queues,
             agents: vec![],
             server,
+            further_servers: vec![],
             directory,
             agent_directory: tempfile::tempdir_in("/dev/shm")?,
         })
@@ -174,7 +199,7 @@ impl Fleet {
     }
 
     /// Repeats the call as a real client would, since a busy server may miss one's timeout.
-    async fn create_one(&self, client: &Client<Job>, name: &str, job: &Job) -> Outcome {
+    pub(crate) async fn create_one(&self, client: &Client<Job>, name: &str, job: &Job) -> Outcome {
         let deadline = self.env.now() + STALL_TIMEOUT;
         while let Err(error) = client.create(name, job).await {
             if *error.kind() != ErrorKind::Unavailable || self.env.now() > deadline {
@@ -185,10 +210,18 @@ impl Fleet {
         Ok(())
     }
 
-    /// Kills the server, and starts it again on its directory.
-    pub(crate) fn restart_server(&mut self) -> Outcome {
+    /// Kills the first server, which must lead.
+    pub(crate) async fn kill_leader(&mut self) -> Outcome {
+        if self.client().leader().await?.as_ref() != Some(&self.address) {
+            return Err("the first server has lost its term under the load".into());
+        }
         self.server.signal("KILL");
         self.server.wait();
+        Ok(())
+    }
+
+    /// Starts the first server again on its directory.
+    pub(crate) fn restart_server(&mut self) -> Outcome {
         self.server = start_server(self.directory.path(), &self.address, self.queues)?;
         Ok(())
     }
@@ -267,7 +300,11 @@ fn start_server(directory: &Path, address: &str, queues: Option<Queues>) -> Outc
 }
 
 fn child(role: &str, directory: &Path, address: &str) -> Outcome<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
+    let program = match std::env::var_os(PROGRAM_VARIABLE) {
+        Some(other) => other.into(),
+        None => std::env::current_exe()?,
+    };
+    let mut command = Command::new(program);
     command.arg(role).arg(directory).arg(address);
     Ok(command)
 }

@@ -13,8 +13,8 @@ use futures::future::try_join;
 use luthier_core::Cache;
 use luthier_env::Env;
 use luthier_lab::Outcome;
-use luthier_orchestrator::fleet::Work;
-use std::time::Duration;
+use luthier_orchestrator::fleet::{State, Work};
+use std::{convert::Infallible, time::Duration};
 
 const MAX_GROWTH: f64 = 1.5;
 const MAX_PEAK_BYTES: u64 = 4_000_000_000;
@@ -23,7 +23,10 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 const SETTLE_TIME: Duration = Duration::from_secs(25);
 /// The number of works between two lines of progress within a step.
 const PROGRESS_WORKS: usize = 100_000;
-const SERVICE: Job = Job::new(None);
+const SINGLE_WORKS: usize = 41;
+const SINGLE_INTERVAL: Duration = Duration::from_millis(67);
+const URGENT_INTERVAL: Duration = Duration::from_secs(20);
+static SERVICE: Job = Job::new(None);
 
 /// The cost of one work.
 struct Cost {
@@ -44,9 +47,17 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
         megabytes(idle_bytes)
     );
 
+    let mut delays = vec![];
+    for _ in 0..SINGLE_WORKS {
+        delays.push(time_urgent_work(env, &fleet).await?);
+        env.sleep(SINGLE_INTERVAL).await;
+    }
+    print_delays("on the idle fleet, a work", delays);
+
     let watch = fleet.client().watch();
-    let mut running = Tally::new(&watch, is_running);
+    let mut running = Tally::new(&watch, |work| work.spec.priority == 0 && is_running(work));
     let mut costs = vec![];
+    let mut urgent_delays = vec![];
     let mut created = 0;
     println!(
         "    works  works/s   CPU s  of it idle  µs/work  bytes/work     MB  peak MB  disk MB  agents' CPU s"
@@ -55,11 +66,14 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
         let started = env.now();
         let before = fleet.usage()?;
         let agents_before = fleet.agents_cpu()?;
-        try_join(
+        let fill = try_join(
             fleet.create_in_batches(created..works, &SERVICE),
             follow(env, &fleet, &mut running, created, works),
-        )
-        .await?;
+        );
+        luthier_env::select! {
+            filled = fill => filled?,
+            result = time_urgent_works(env, &fleet, &mut urgent_delays) => match result? {},
+        };
         let after = fleet.usage()?;
 
         let seconds = (env.now() - started).as_secs_f64();
@@ -83,6 +97,7 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
         costs.push(cost);
         created = works;
     }
+    print_delays("during the fill, urgent work", urgent_delays);
     println!(
         "at rest: {:.1}% of a core",
         100.0 * fleet.load(IDLE_TIME).await?
@@ -99,10 +114,44 @@ pub(crate) async fn run(env: &Env, agents: usize, steps: &[usize]) -> Outcome {
     let disturbed = watch
         .list()
         .iter()
+        .filter(|work| work.spec.priority == 0)
         .filter(|work| work.runs != 1 || !is_running(work))
         .count();
     println!("works that were moved or restarted: {disturbed}");
     judge(growth, peak, disturbed)
+}
+
+async fn time_urgent_works(
+    env: &Env,
+    fleet: &Fleet,
+    delays: &mut Vec<Duration>,
+) -> Outcome<Infallible> {
+    loop {
+        env.sleep(URGENT_INTERVAL).await;
+        delays.push(time_urgent_work(env, fleet).await?);
+    }
+}
+
+/// Creates a short work of a higher priority, and returns the time until it has run.
+async fn time_urgent_work(env: &Env, fleet: &Fleet) -> Outcome<Duration> {
+    let job = Job {
+        priority: 1,
+        ..Job::new(Some(1))
+    };
+    let began = env.now();
+    let name = format!("urgent-{}", began.0.as_micros());
+    fleet.create_one(fleet.client(), &name, &job).await?;
+    let has_run = |work: &Work<Job>| matches!(work.state, State::Running(_) | State::Exited(_));
+    fleet.client().until(&name, has_run).await?;
+    Ok(env.now() - began)
+}
+
+fn print_delays(subject: &str, mut delays: Vec<Duration>) {
+    delays.sort();
+    if let Some(longest) = delays.last() {
+        let median = delays[delays.len() / 2];
+        println!("{subject} ran after {median:.1?} at the median, and {longest:.1?} at most");
+    }
 }
 
 /// Waits until `goal` works run, and prints the progress of a long step that began with `from`.
@@ -136,6 +185,7 @@ async fn restart(
     agents: usize,
     works: usize,
 ) -> Outcome {
+    fleet.kill_leader().await?;
     let killed = env.now();
     let print = |fleet: &Fleet, event: &str| -> Outcome {
         let usage = fleet.usage()?;

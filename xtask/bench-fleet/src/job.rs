@@ -28,6 +28,12 @@ pub(crate) struct Job {
     /// The name of its gang of [`GANG_SIZE`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) gang: Option<String>,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) priority: i32,
+}
+
+fn is_zero(number: &i32) -> bool {
+    *number == 0
 }
 
 impl Job {
@@ -36,6 +42,7 @@ impl Job {
             millis,
             queue: None,
             gang: None,
+            priority: 0,
         }
     }
 
@@ -48,6 +55,7 @@ impl Job {
 impl Spec for Job {
     fn describe(&self, pod: PodInfo) -> PodInfo {
         pod.with_requests(Self::resources(1))
+            .with_priority(self.priority)
     }
 
     fn policy(&self) -> Policy {
