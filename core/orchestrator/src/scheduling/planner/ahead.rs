@@ -26,7 +26,7 @@ pub(super) struct Ahead<W> {
     unsent: VecDeque<Write<W>>,
     /// The subjects of `unsent`.
     names: HashSet<PodUid>,
-    /// The rank of the last decision.
+    /// The last rank among the bindings of the current plan.
     last: Option<Rank>,
     /// The number of bindings of the current plan, including those that were sent.
     decided: usize,
@@ -93,7 +93,8 @@ impl<W: Workload> Planner<W> {
         };
         let uid = write.reserved[0].0.uid.clone();
         let ahead = &mut self.ahead;
-        ahead.last = self.backlog.rank(&uid);
+        let earlier = ahead.last.take().filter(|_| !ahead.is_empty());
+        ahead.last = earlier.max(self.backlog.rank(&uid));
         ahead.names.insert(uid);
         ahead.unsent.push_back(write);
         ahead.decided = ahead.unsent.len();
@@ -107,11 +108,8 @@ impl<W: Workload> Planner<W> {
             return vec![];
         }
         self.wake_due(now);
-        if self
-            .backlog
-            .first()
-            .is_some_and(|first| Some(first) < self.ahead.last.as_ref())
-        {
+        let first = self.backlog.first();
+        if first.is_some() && first < self.ahead.last.as_ref() {
             self.withdraw_unsent();
             return vec![];
         }
