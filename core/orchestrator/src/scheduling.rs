@@ -178,8 +178,6 @@ pub(crate) struct Rules {
 /// - A change costs an attempt for each distinct set of constraints that waits. Selectors are the
 ///   exception: beyond 32 for a host, its room is offered only to workloads that select it and fit
 ///   there, and the others follow like the rest above.
-/// - The bindings of a long backlog of one priority are written host by host, and not by age. Those
-///   not yet sent are withdrawn when a workload precedes them, or when they or a host change.
 /// - No room is kept for a waiting workload, so a steady supply of smaller ones can overtake it.
 /// - Workloads are placed one by one, not in gangs. A decision that asks an extender is refused,
 ///   and fails the check `binding`.

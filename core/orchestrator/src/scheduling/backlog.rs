@@ -262,10 +262,6 @@ impl Backlog {
         self.all.is_empty()
     }
 
-    pub(super) fn rank(&self, uid: &PodUid) -> Option<Rank> {
-        self.all.get(uid).map(Waiting::rank)
-    }
-
     /// Returns whether `uid` has the constraints of `other`, and requests at least as much.
     pub(super) fn is_no_easier(&self, uid: &PodUid, other: &PodUid) -> bool {
         let both = self.all.get(uid).zip(self.all.get(other));
@@ -277,8 +273,8 @@ impl Backlog {
         })
     }
 
-    /// Makes the workloads ready whose time has come, or for which room has opened.
-    pub(super) fn wake_due(&mut self, now: MonotonicTime, rooms: &Rooms) {
+    /// Begins the next attempt, which ends with `remove`, `refused`, `failed`, `shelve` or `defer`.
+    pub(super) fn pop(&mut self, now: MonotonicTime, rooms: &Rooms) -> Option<Arc<PodInfo>> {
         if self.next_sweep().is_some_and(|due| due <= now) {
             self.sweep(now);
         }
@@ -291,16 +287,8 @@ impl Backlog {
         }
         self.wake_loosened();
         self.fill_openings(rooms);
-    }
 
-    /// Returns the rank of the workload whose attempt is next.
-    pub(super) fn first(&self) -> Option<&Rank> {
-        self.ready.first(&self.queues)
-    }
-
-    /// Begins the next attempt, which ends with `remove`, `refused`, `failed`, `shelve` or `defer`.
-    pub(super) fn pop(&mut self) -> Option<Arc<PodInfo>> {
-        let (_, _, uid) = self.first()?.clone();
+        let (_, _, uid) = self.ready.first(&self.queues)?.clone();
         self.withdraw(&uid);
         self.get(&uid).cloned()
     }

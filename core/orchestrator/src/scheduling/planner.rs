@@ -1,6 +1,5 @@
 //! The scheduling loop's state machine. It keeps the snapshot and the backlog, and does no I/O.
 
-mod ahead;
 mod claims;
 mod decisions;
 mod gangs;
@@ -21,7 +20,6 @@ use super::{
     rooms::{Room, Rooms, Use},
 };
 use crate::{Record, panics::guarded};
-use ahead::Ahead;
 use claims::Claims;
 use gangs::Gangs;
 use labels::Labels;
@@ -60,7 +58,6 @@ pub(super) struct Planner<W> {
     hosts: BTreeMap<String, Revision>,
     /// The workloads that have a write in the current plan, so that another would conflict.
     written: HashSet<PodUid>,
-    ahead: Ahead<W>,
 }
 
 struct Known<W> {
@@ -128,7 +125,6 @@ impl<W: Workload> Planner<W> {
             orphans: BTreeMap::new(),
             hosts: BTreeMap::new(),
             written: HashSet::default(),
-            ahead: Ahead::default(),
         }
     }
 
@@ -153,16 +149,17 @@ impl<W: Workload> Planner<W> {
     }
 
     pub(super) fn host_changed<H: Host>(&mut self, now: MonotonicTime, delta: Delta<Record<H>>) {
+        let cluster = &mut self.rooms.cluster;
+        let info = |name: &str| cluster.info(cluster.node(name)?).cloned();
         let (record, event) = match delta {
             Delta::Upsert { new: record, .. } => {
-                let old = self.info(record.name());
+                let old = info(record.name());
                 let new = self.restraints.view(Arc::new(describe_host(&record)));
                 self.hosts
                     .insert(record.name().to_owned(), record.kv.created);
                 if old.as_ref() == Some(&new) {
                     return;
                 }
-                self.withdraw_unsent();
                 if self.supervisor.is_some() {
                     self.labels.host_seen(&new, &mut self.unsaved);
                 }
@@ -170,7 +167,6 @@ impl<W: Workload> Planner<W> {
                 self.backlog
                     .queues
                     .set_capacity(capacity, Some(&new.allocatable));
-                let cluster = &mut self.rooms.cluster;
                 let node = cluster.set_node(new.clone());
                 if !self.orphans.is_empty() {
                     for pod in cluster.pods(node) {
@@ -183,17 +179,15 @@ impl<W: Workload> Planner<W> {
                 }
             }
             Delta::Delete(record) => {
-                let Some(old) = self.info(record.name()) else {
+                let Some(old) = info(record.name()) else {
                     return;
                 };
-                self.withdraw_unsent();
                 self.backlog
                     .queues
                     .set_capacity(Some(&old.allocatable), None);
                 self.hosts.remove(record.name());
                 self.labels.host_gone(record.name());
                 self.restraints.host_gone(record.name());
-                let cluster = &mut self.rooms.cluster;
                 let node = cluster.remove_node(record.name());
                 if self.supervisor.is_none() {
                     let pods = node.iter().flat_map(|node| cluster.pods(*node));
@@ -243,27 +237,13 @@ impl<W: Workload> Planner<W> {
             return Some(plan);
         }
 
-        plan.writes = self.next_round(now);
-        if !plan.writes.is_empty() {
-            return Some(plan);
-        }
-
         if earlier_writes == 0 {
-            self.written = HashSet::default();
+            self.written.clear();
         }
         self.claims.last_wait = None;
-        let Some(first) = self.pop(now) else {
-            self.end_backlog();
-            return None;
-        };
-        let priority = self.ahead.priority().unwrap_or(first.priority);
-        let mut is_out_of_time = false;
-        let mut next = Some(first);
+        let mut next = Some(self.pop(now)?);
         while let Some(pod) = next {
-            let is_full =
-                earlier_writes + plan.writes.len() >= MAX_PLAN_WRITES || !self.ahead.is_empty();
-            if self.written.contains(&pod.uid) || is_full && !self.may_decide_ahead(&pod, priority)
-            {
+            if self.written.contains(&pod.uid) {
                 self.backlog.defer(&pod.uid);
                 break;
             }
@@ -307,17 +287,15 @@ impl<W: Workload> Planner<W> {
                 .writes
                 .last()
                 .is_some_and(|write| write.updates.len() > write.reserved.len().max(1));
-            if has_victims || is_full && !self.put_ahead(&mut plan.writes, former_writes) {
+            if has_victims || earlier_writes + plan.writes.len() >= MAX_PLAN_WRITES {
                 break;
             }
             if is_time_up() {
-                is_out_of_time = true;
-                plan.is_interrupted = !is_full;
+                plan.is_interrupted = true;
                 break;
             }
             next = self.pop(now);
         }
-        self.ahead.pause(is_out_of_time);
         Some(plan)
     }
 
@@ -375,12 +353,7 @@ impl<W: Workload> Planner<W> {
     }
 
     fn occupy(&mut self, pod: &Arc<PodInfo>, usage: Use, host: &str, since: Revision) {
-        // The loop's own bindings already have their room, and a run that stops keeps its own.
-        let takes_more = usage == Use::Bound;
         if let Some(event) = self.rooms.take(pod, usage, host, since) {
-            if takes_more {
-                self.withdraw_unsent();
-            }
             self.notify(&event, host);
         }
     }
@@ -423,13 +396,8 @@ impl<W: Workload> Planner<W> {
     }
 
     fn pop(&mut self, now: MonotonicTime) -> Option<Arc<PodInfo>> {
-        self.wake_due(now);
-        self.backlog.pop()
-    }
-
-    fn wake_due(&mut self, now: MonotonicTime) {
         self.count_charges();
-        self.backlog.wake_due(now, &self.rooms);
+        self.backlog.pop(now, &self.rooms)
     }
 
     /// Brings the queues up to date with the rooms.

@@ -1,6 +1,5 @@
 //! The order and the cost of long backlogs.
 
-mod ahead;
 mod crowds;
 
 use super::*;

@@ -55,7 +55,6 @@ impl<W: Workload> Planner<W> {
             self.forget_promises(host);
         }
         if let Some(event) = event {
-            self.withdraw_unsent();
             self.notify(&event, host);
         }
     }

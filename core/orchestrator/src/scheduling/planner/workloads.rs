@@ -30,9 +30,6 @@ impl<W: Workload> Planner<W> {
             _ => return,
         };
         let uid = PodUid(record.name().into());
-        if self.ahead.has(&uid) {
-            self.withdraw_unsent();
-        }
         // The maps and the pod share one copy of the name.
         let (uid, former) = match self.known.remove_entry(&uid) {
             Some((uid, former)) => (uid, Some(former)),
