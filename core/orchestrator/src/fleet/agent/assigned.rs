@@ -4,9 +4,6 @@ use super::sweep::Sweep;
 use crate::fleet::protocol::{Assignments, Extent};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The settled runs that are reported together. An agent with no more defers none.
-pub(super) const RECHECK_RUNS: usize = 16;
-
 #[derive(Default)]
 pub(super) struct Assigned {
     /// Whether each run is wanted, as of the last heartbeat.
@@ -36,9 +33,6 @@ impl Assigned {
                 .iter()
                 .filter(|id| !was_restored && self.runs.contains_key(*id));
             self.deferred = known.cloned().collect();
-            if self.deferred.len() <= RECHECK_RUNS {
-                self.deferred.clear();
-            }
         }
         for (id, is_wanted) in &message.runs {
             if message.extent == Extent::Complete && self.deferred.binary_search(id).is_ok() {

@@ -1,9 +1,6 @@
 //! The loop that decides when the driver is listed, and which runs then need a step.
 
-use super::{
-    assigned::RECHECK_RUNS,
-    runs::{BACKOFF, Progress, Runs, SLOW_CALL},
-};
+use super::runs::{BACKOFF, Progress, Runs, SLOW_CALL};
 use crate::fleet::{
     detail::Detail,
     error::{Error, ErrorKind, Result},
@@ -40,6 +37,8 @@ const MAX_NOTICES: usize = 4096;
 const MINOR_CHANGE_INTERVAL: Duration = Duration::from_millis(50);
 /// The time after which a run is reported again, if the store may differ without a server asking.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// The settled runs that are reported together.
+const RECHECK_RUNS: usize = 16;
 
 pub(super) struct Supervisor<W> {
     env: Env,
