@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
     net::{IpAddr, Ipv6Addr},
 };
 
@@ -61,18 +61,16 @@ impl<T> SourceQueue<T> {
     }
 
     fn next_to_drop(&self) -> Option<usize> {
-        let mut by_network = BTreeMap::<IpAddr, usize>::new();
-        let mut by_address = BTreeMap::<IpAddr, usize>::new();
-        for (source, _) in &self.entries {
-            *by_network.entry(network(*source)).or_default() += 1;
-            *by_address.entry(*source).or_default() += 1;
-        }
+        let mut sources = Vec::from_iter(self.entries.iter().map(|(source, _)| *source).zip(0..));
+        sources.sort_unstable();
 
-        (0..self.entries.len()).max_by_key(|position| {
-            let source = self.entries[*position].0;
-            let in_network = by_network[&network(source)];
-            (in_network, by_address[&source], Reverse(*position))
-        })
+        let networks = sources.chunk_by(|a, b| network(a.0) == network(b.0));
+        let addresses = networks.flat_map(|in_network| {
+            let addresses = in_network.chunk_by(|a, b| a.0 == b.0);
+            addresses
+                .map(|at_address| (in_network.len(), at_address.len(), Reverse(at_address[0].1)))
+        });
+        addresses.max().map(|(.., Reverse(oldest))| oldest)
     }
 }
 
