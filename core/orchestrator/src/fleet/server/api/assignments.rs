@@ -28,7 +28,6 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
 };
 use tokio::{sync::Semaphore, task::yield_now};
 
@@ -37,9 +36,6 @@ use tokio::{sync::Semaphore, task::yield_now};
 const MAX_OPENING_SESSIONS: usize = 4;
 /// The changes of work after which a delta is sent, although more are ready.
 const MAX_DELTA_CHANGES: usize = 4096;
-/// Renewals are due at multiples of this time, a little early. Those of many agents then share
-/// the wake-ups of threads and a sync of the store, which cost more than the rest of a heartbeat.
-const RENEWAL_GRID: Duration = Duration::from_millis(10);
 
 pub(super) struct Sessions<W> {
     env: Env,
@@ -152,7 +148,7 @@ impl<W: Spec> Sessions<W> {
         Ok(Renewal {
             epoch: permit.epoch,
             offer: offer.clone(),
-            next: align(self.env.now() + HEARTBEAT_INTERVAL),
+            next: self.env.now() + HEARTBEAT_INTERVAL,
         })
     }
 
@@ -225,12 +221,6 @@ impl<W> Drop for Sessions<W> {
     fn drop(&mut self) {
         self.expiry.abort();
     }
-}
-
-/// Returns the last multiple of [`RENEWAL_GRID`] up to `time`.
-fn align(time: MonotonicTime) -> MonotonicTime {
-    let excess = time.0.as_nanos() % RENEWAL_GRID.as_nanos();
-    MonotonicTime(time.0 - Duration::from_nanos(excess as u64))
 }
 
 /// Waits for a change of a run, and adds those that are ready. Dropping the future loses none.
