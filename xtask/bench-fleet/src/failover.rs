@@ -1,6 +1,7 @@
 //! `bench fleet failover`: the time from `kill -9` of the leading server of three until new work runs.
 //!
-//! That server also leads Raft, and has the connections of all agents.
+//! That server begins with the connections of all agents, and leads Raft. On a busy machine it may
+//! lose either while the others join, which shortens the time.
 
 use crate::{
     fleet::{Fleet, Tally, is_running, work_name},
@@ -29,6 +30,7 @@ pub(crate) async fn run(env: &Env, agents: usize, works: usize) -> Outcome {
     fleet.add_server()?;
     env.sleep(WARM_UP).await;
 
+    println!("the leader has {} open files", fleet.open_files()?);
     fleet.kill_leader().await?;
     let killed = env.now();
     let client = fleet.client();

@@ -140,6 +140,11 @@ impl Fleet {
         Usage::of(self.server.id())
     }
 
+    /// Returns the number of the server's open files, nearly all of which are connections.
+    pub(crate) fn open_files(&self) -> Outcome<usize> {
+        Ok(fs::read_dir(format!("/proc/{}/fd", self.server.id()))?.count())
+    }
+
     /// Measures the share of a core that the server takes over `time`.
     pub(crate) async fn load(&self, time: Duration) -> Outcome<f64> {
         let before = self.usage()?.cpu;
