@@ -63,18 +63,18 @@ mod tests {
 
     #[test]
     fn new_session_defers_settled_runs_unless_they_are_new_or_restored() {
-        let runs = BTreeMap::from_iter((0..100).map(|n| (n.to_string(), true)));
+        let runs = BTreeMap::from_iter((0..10).map(|n| (n.to_string(), true)));
         let mut assigned = Assigned::default();
-        for (restored, prompted) in [(0, 100), (0, 10), (7, 100)] {
+        for (restored, prompted) in [(0, 10), (0, 1), (7, 10)] {
             assigned.apply(Assignments {
                 runs: runs.clone(),
-                settled: runs.keys().take(90).cloned().collect(),
+                settled: runs.keys().take(9).cloned().collect(),
                 extent: Extent::Complete,
                 restored,
                 ..Assignments::default()
             });
             assert_eq!(std::mem::take(&mut assigned.prompted).len(), prompted);
-            assert_eq!(assigned.deferred.len(), 100 - prompted);
+            assert_eq!(assigned.deferred.len(), 10 - prompted);
         }
     }
 

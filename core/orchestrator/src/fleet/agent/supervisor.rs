@@ -269,8 +269,8 @@ impl<W: Spec> Supervisor<W> {
             for id in group {
                 let run = self.tracked.entry(id.clone()).or_default();
                 run.due = Some(run.due.map_or(turn, |due| due.min(turn)));
-                // The end of a step would overwrite the time.
-                run.is_prompted |= run.phase != Phase::Idle;
+                // The end of a step would overwrite the time, and a report that has failed is urgent.
+                run.is_prompted |= run.phase != Phase::Idle || run.failure.is_some();
             }
         }
     }

@@ -208,6 +208,26 @@ fn report_that_a_restore_has_lost_is_repeated_in_the_new_session() {
     });
 }
 
+#[test]
+fn exit_during_an_outage_is_reported_in_the_new_session() {
+    for works in [1, 40] {
+        on_site(async move |site| {
+            let server = site.found().await;
+            let (driver, client) = Counting::default().serve(&site, &server, works).await;
+            server.stop().await;
+            driver.set_all(&State::Exited(0));
+            driver.changed.notify_one();
+            // The report's next attempt is then half a minute away.
+            site.sleep(40 * SECOND).await;
+
+            let _server = site.server(1).start().await.unwrap();
+            site.sleep(5 * SECOND).await;
+            let all = client.list().await.unwrap();
+            assert_eq!(all.iter().filter(|it| has_exited(it)).count(), works);
+        });
+    }
+}
+
 /// An agent whose requests the test makes.
 struct Manual {
     connection: Connection,
