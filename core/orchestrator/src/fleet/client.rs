@@ -266,6 +266,8 @@ impl<W: Spec> Client<W> {
     ///
     /// # Errors
     /// [`NotFound`](ErrorKind::NotFound) if there is no such work, or once it has disappeared.
+    /// [`Unavailable`](ErrorKind::Unavailable) if no server responds for as long as any other call
+    /// tries. The work is not affected, so you can wait again.
     pub async fn until(
         &self,
         name: &str,
