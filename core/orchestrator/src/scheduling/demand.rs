@@ -18,7 +18,7 @@ pub(crate) struct Demand {
     pub(crate) stuck_on: Vec<String>,
     /// Those of them on which the run has another description than `pod`.
     pub(crate) stopping_as: Vec<(String, PodInfo)>,
-    /// The hosts that could not start it. With any, it moves as soon as another has room.
+    /// The hosts that could not start it. It leaves such a host as soon as another has room.
     pub(crate) avoided: Vec<String>,
     /// The host on which its last run has failed. Any other with room is preferred.
     pub(crate) last_failed_on: Option<String>,

@@ -1,6 +1,8 @@
 //! The order and the cost of long backlogs.
 
 mod crowds;
+#[cfg(feature = "fleet")]
+mod rest;
 
 use super::*;
 use luthier_core::{Options, Runner};
@@ -18,6 +20,8 @@ use std::sync::{
 };
 
 const CAPACITY: i64 = 10_000;
+/// A loop that spins would stop the paused clock. Beyond this number its attempts fail and back off.
+const MAX_ATTEMPTS: usize = 20_000;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Job {
@@ -33,6 +37,11 @@ struct Job {
     host: Option<String>,
     /// The host that it has last left.
     left: Option<String>,
+    /// The hosts that could not start it.
+    avoided: Vec<String>,
+    queue: Option<String>,
+    /// The name of its gang, which has two members.
+    gang: Option<String>,
 }
 
 impl Workload for Job {
@@ -76,7 +85,7 @@ struct Counting(Framework, Arc<AtomicUsize>, Arc<AtomicUsize>);
 
 impl Scheduler for Counting {
     fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
-        self.1.fetch_add(1, Relaxed);
+        assert!(self.1.fetch_add(1, Relaxed) < MAX_ATTEMPTS);
         self.0.schedule(pods, cluster)
     }
 
@@ -101,10 +110,10 @@ struct Pool {
 impl Pool {
     /// Starts with one host for `jobs`, and an empty one that they may not use.
     async fn start(jobs: &[Job]) -> Self {
-        Self::start_with(jobs, None).await
+        Self::start_with(jobs, |_| {}).await
     }
 
-    async fn start_with(jobs: &[Job], supervisor: Option<Supervisor<Job>>) -> Self {
+    async fn start_with(jobs: &[Job], configure: impl FnOnce(&mut Planner<Job>)) -> Self {
         let env = Env::simulated(1);
         let store = Arc::new(MemoryStore::new(&env));
         let pool = Self {
@@ -129,7 +138,7 @@ impl Pool {
             pool.hints.clone(),
         );
         let scheduling = SchedulingLoop::new(scheduler, pool.jobs.clone(), pool.hosts.clone());
-        lock(&scheduling.state).planner.supervisor = supervisor;
+        configure(&mut lock(&scheduling.state).planner);
         let mut runner = Runner::new(pool.env.clone());
         runner.add(scheduling, Options::default());
         pool.env.spawn("loops", runner.run(Cancel::new())).detach();
@@ -268,18 +277,24 @@ async fn freed_room_concerns_only_the_selectors_that_match_its_host() {
     assert!(pool.hints.load(Relaxed) <= 4 * HOSTS);
 }
 
-/// Describes a job that takes room on the host that it has left, until it is deleted.
-fn slow_to_stop(job: &Job, name: &str) -> Option<Demand> {
-    Some(Demand {
-        stopping_on: Vec::from_iter(job.left.clone()),
-        ..Demand::new(Ok(job.describe(PodInfo::new(name))))
-    })
+/// Makes a job take room on the host that it has left, until it is deleted.
+fn supervise(planner: &mut Planner<Job>) {
+    planner.supervisor = Some(|job, name| {
+        let gang = job.gang.clone().filter(|_| job.host.is_none());
+        Some(Demand {
+            stopping_on: Vec::from_iter(job.left.clone()),
+            avoided: job.avoided.clone(),
+            queue: job.queue.clone(),
+            gang: gang.map(|key| GangDemand { key, size: 2 }),
+            ..Demand::new(Ok(job.describe(PodInfo::new(name))))
+        })
+    });
 }
 
 #[tokio::test(start_paused = true)]
 async fn mass_preemption_binds_by_age_in_few_attempts_for_each_victim() {
     const HOSTS: usize = 200;
-    let pool = Pool::start_with(&vec![job(CAPACITY, 1); HOSTS], Some(slow_to_stop)).await;
+    let pool = Pool::start_with(&vec![job(CAPACITY, 1); HOSTS], supervise).await;
     for number in 1..HOSTS {
         pool.add_host(&number.to_string(), "jobs", CAPACITY).await;
     }

@@ -103,8 +103,7 @@ impl<W: Workload> Planner<W> {
                 plan.writes
                     .push(self.bind(pod, Use::Bound, host, &victims)?);
             }
-            // A workload that fails to start may fail everywhere, so it displaces nothing.
-            Choice::Preempt(host, victims, why) if !is_moving => {
+            Choice::Preempt(host, victims, why) => {
                 self.placed(&pod.uid);
                 let cluster = &self.rooms.cluster;
                 self.backlog.refused(now, &pod.uid, &why, true, cluster);
@@ -116,9 +115,7 @@ impl<W: Workload> Planner<W> {
                     self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
                 }
             }
-            Choice::Preempt(_, _, why) | Choice::Wait(why) => {
-                self.refuse(now, pod, why, had_claim, plan);
-            }
+            Choice::Wait(why) => self.refuse(now, pod, why, had_claim, plan),
         }
         Ok(())
     }
@@ -236,6 +233,10 @@ impl<W: Workload> Planner<W> {
         match &decision {
             Decision::Bind(node) => name(*node).map(Choice::Bind),
             Decision::Group(nodes) if nodes.len() == 1 => name(nodes[0]).map(Choice::Bind),
+            // A scheduler may ignore `never_preempt`, which a workload that moves has.
+            Decision::Preempt { why, .. } if known.record.host().is_some() => {
+                Ok(Choice::Wait(hidden.explain(why.clone())))
+            }
             Decision::Preempt { node, victims, why } => {
                 let may_yield = |victim| {
                     let room = self.rooms.get(victim);

@@ -116,10 +116,12 @@ impl<W: Workload> Planner<W> {
             is_waiting,
         );
 
-        // Spread constraints do not count a terminating pod.
-        let shown = members
-            .iter()
-            .map(|pod| Arc::new(PodInfo::clone(pod).with_terminating(true)));
+        // Spread constraints do not count a terminating pod. With the holder's priority, it is no
+        // victim for any workload that sees it.
+        let shown = members.iter().map(|member| {
+            let shown = PodInfo::clone(member).with_priority(pod.priority);
+            Arc::new(shown.with_terminating(true))
+        });
         let reserved = self.reserved.insert(Reserved {
             holder: pod.uid.clone(),
             rooms: hosts.into_iter().zip(shown).collect(),

@@ -111,8 +111,13 @@ impl<W: Workload> Planner<W> {
 
         let resized = demand.resized.filter(|_| host.is_some());
         let is_resizing = resized.is_some();
-        let pod = resized.map_or(pod, |pod| self.identified(*pod, &uid));
-        let is_moving = !demand.avoided.is_empty() && fault.is_none();
+        let is_moving = fault.is_none() && demand.avoided.iter().any(|it| Some(&**it) == host);
+        let pod = match resized {
+            Some(pod) => self.identified(*pod, &uid),
+            // A workload that fails to start may fail everywhere, so it displaces nothing.
+            None if is_moving => Arc::new(PodInfo::clone(&pod).with_never_preempt(true)),
+            None => pod,
+        };
         let seeks_room = is_active && (host.is_none() || is_moving || is_resizing);
         let has_no_prospect = former.as_ref().is_some_and(|it| it.has_no_prospect);
         let is_unchanged = self.backlog.get(&uid) == Some(&pod)

@@ -121,7 +121,7 @@ async fn room_that_no_selector_may_use_costs_few_attempts() {
 async fn preemptors_of_one_host_bind_by_age_in_few_attempts_for_each_victim() {
     const RUNS: usize = 100;
     let small = job(CAPACITY / RUNS as i64, 1);
-    let pool = Pool::start_with(&vec![small.clone(); RUNS], Some(slow_to_stop)).await;
+    let pool = Pool::start_with(&vec![small.clone(); RUNS], supervise).await;
     let urgent = Job {
         priority: 1,
         ..small
