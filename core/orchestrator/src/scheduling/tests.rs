@@ -20,7 +20,7 @@ use std::sync::{
 };
 
 const CAPACITY: i64 = 10_000;
-/// A loop that spins would stop the paused clock. Beyond this number its attempts fail and back off.
+/// A loop that spins would stop the paused clock, so further attempts fail and back off.
 const MAX_ATTEMPTS: usize = 20_000;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -37,6 +37,10 @@ struct Job {
     host: Option<String>,
     /// The host that it has last left.
     left: Option<String>,
+    /// Whether its run there fails to stop.
+    is_stuck: bool,
+    /// The CPU that it is to have instead, on its host.
+    resized: Option<i64>,
     /// The hosts that could not start it.
     avoided: Vec<String>,
     queue: Option<String>,
@@ -63,8 +67,11 @@ impl Workload for Job {
     }
 
     fn set_host(&mut self, host: Option<String>) {
-        let before = std::mem::replace(&mut self.host, host);
-        self.left = before.or(self.left.take());
+        self.cpu = self.resized.take().unwrap_or(self.cpu);
+        if self.host != host {
+            let before = std::mem::replace(&mut self.host, host);
+            self.left = before.or(self.left.take());
+        }
     }
 }
 
@@ -281,12 +288,16 @@ async fn freed_room_concerns_only_the_selectors_that_match_its_host() {
 fn supervise(planner: &mut Planner<Job>) {
     planner.supervisor = Some(|job, name| {
         let gang = job.gang.clone().filter(|_| job.host.is_none());
+        let pod = job.describe(PodInfo::new(name));
+        let resize = |cpu| Box::new(pod.clone().with_requests(Resources::new(cpu, job.memory)));
         Some(Demand {
+            resized: job.resized.map(resize),
             stopping_on: Vec::from_iter(job.left.clone()),
+            stuck_on: Vec::from_iter(job.left.clone().filter(|_| job.is_stuck)),
             avoided: job.avoided.clone(),
             queue: job.queue.clone(),
             gang: gang.map(|key| GangDemand { key, size: 2 }),
-            ..Demand::new(Ok(job.describe(PodInfo::new(name))))
+            ..Demand::new(Ok(pod))
         })
     });
 }

@@ -39,6 +39,10 @@ impl Claims {
         Some(claim)
     }
 
+    pub(super) fn host(&self, uid: &PodUid) -> Option<&String> {
+        self.all.get(uid).map(|claim| &claim.host)
+    }
+
     pub(super) fn on(&self, host: &str) -> impl Iterator<Item = &PodUid> {
         self.by_host.get(host).into_iter().flatten()
     }

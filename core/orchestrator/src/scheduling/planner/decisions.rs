@@ -233,7 +233,7 @@ impl<W: Workload> Planner<W> {
         match &decision {
             Decision::Bind(node) => name(*node).map(Choice::Bind),
             Decision::Group(nodes) if nodes.len() == 1 => name(nodes[0]).map(Choice::Bind),
-            // A scheduler may ignore `never_preempt`, which a workload that moves has.
+            // A workload that has a host displaces nothing, whatever the scheduler proposes.
             Decision::Preempt { why, .. } if known.record.host().is_some() => {
                 Ok(Choice::Wait(hidden.explain(why.clone())))
             }

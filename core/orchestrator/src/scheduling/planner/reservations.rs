@@ -65,8 +65,10 @@ impl<W: Workload> Planner<W> {
             return;
         };
         let is_ahead = self.backlog.precedes(&pod.uid, &reserved.holder);
+        let claimed = self.claims.host(&pod.uid);
         for (host, held) in &reserved.rooms {
-            if is_ahead {
+            // Only a higher priority takes the room that a preemptor has claimed.
+            if is_ahead || (claimed == Some(host) && pod.priority >= held.priority) {
                 self.rooms.free(&Use::Reserved.uid(&held.uid));
                 continue;
             }

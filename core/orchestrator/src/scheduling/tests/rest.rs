@@ -8,13 +8,13 @@ const QUEUES: [&str; 3] = ["default", "heavy", "capped"];
 const HOSTS: [&str; 3] = ["usable", "second", "third"];
 
 async fn pool_with_queues(jobs: &[Job], overtaking_limit: Duration) -> Pool {
-    let rule = |weight, limits| QueueRule { weight, limits };
+    let rule = |weight, cpu| QueueRule {
+        weight,
+        limits: BTreeMap::from([("cpu".to_owned(), cpu)]),
+    };
     let rules = QueueRules(BTreeMap::from([
-        ("heavy".to_owned(), rule(3, BTreeMap::new())),
-        (
-            "capped".to_owned(),
-            rule(1, BTreeMap::from([("cpu".to_owned(), CAPACITY)])),
-        ),
+        ("heavy".to_owned(), rule(3, 2 * CAPACITY)),
+        ("capped".to_owned(), rule(1, CAPACITY)),
     ]));
     Pool::start_with(jobs, |planner| {
         supervise(planner);
@@ -65,8 +65,47 @@ async fn job_behind_like_moving_ones_preempts_at_once() {
     jobs.extend([blocker(0), blocker(1)]);
     let pool = pool_with_queues(&jobs, Duration::MAX).await;
 
+    let victim = || pool.jobs.get("0051").unwrap();
+    assert!(victim().host.is_some());
     pool.delete(52).await;
-    assert_eq!(pool.bound().await, Vec::from_iter(0..50));
+    pool.bound().await;
+    assert!(victim().host.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_avoids_only_other_hosts_stays_where_it_is() {
+    let moved = Job {
+        host: Some("usable".to_owned()),
+        cpu: 1,
+        ..moving("default")
+    };
+    let pool = pool_with_queues(&[], Duration::MAX).await;
+    let created = pool.jobs.create("0000", &moved).await.unwrap();
+
+    assert_eq!(pool.bound().await, [0]);
+    assert_eq!(Some(pool.jobs.get("0000").unwrap().revision()), created);
+    assert_eq!(pool.attempts.load(Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_keeps_its_claim_beside_a_later_reservation() {
+    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::ZERO).await;
+    for (name, queue) in [("0001", "heavy"), ("0002", "capped")] {
+        let urgent = Job {
+            priority: 1,
+            queue: Some(queue.to_owned()),
+            ..job(CAPACITY, 1)
+        };
+        pool.jobs.create(name, &urgent).await.unwrap();
+        pool.env.sleep(Duration::from_secs(2)).await;
+    }
+    pool.add_host("tiny", "jobs", 1).await;
+    pool.env.sleep(Duration::from_secs(400)).await;
+    let attempts = pool.attempts.load(Relaxed);
+    assert!(attempts < 50, "{attempts}");
+
+    pool.delete(0).await;
+    assert_eq!(pool.bound().await, [1]);
 }
 
 fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
@@ -86,6 +125,17 @@ fn random_job(rng: &mut Rng) -> Job {
     }
 }
 
+async fn disturb_host(pool: &Pool, rng: &mut Rng) {
+    let name = pick(rng, &HOSTS);
+    let machine = Machine("jobs".to_owned(), pick(rng, &[5_000, CAPACITY]));
+    let written = match pool.hosts.get(name) {
+        None => pool.hosts.create(name, &machine).await,
+        Some(seen) if rng.below(4) == 0 => pool.hosts.delete(&seen).await,
+        Some(seen) => pool.hosts.update(&seen, &machine).await,
+    };
+    written.unwrap();
+}
+
 /// Changes one job or host as a user or a supervisor might, or lets time pass.
 async fn disturb(pool: &Pool, rng: &mut Rng) {
     let name = format!("{:04}", rng.below(24));
@@ -94,22 +144,20 @@ async fn disturb(pool: &Pool, rng: &mut Rng) {
         return;
     };
     let mut job = seen.value().clone();
-    match rng.below(8) {
+    match rng.below(10) {
         0 => return pool.delete(name.parse().unwrap()).await,
         1 => return pool.env.sleep(Duration::from_secs(rng.below(30))).await,
-        2 => {
-            let host = pool.hosts.get(pick(rng, &HOSTS)).unwrap();
-            let resized = Machine("jobs".to_owned(), pick(rng, &[5_000, CAPACITY]));
-            pool.hosts.update(&host, &resized).await.unwrap();
-        }
+        2 => return disturb_host(pool, rng).await,
         3 | 4 => job.avoided = Vec::from_iter(job.host.clone()),
+        5 => job.is_stuck = !job.is_stuck,
+        6 => job.resized = Some(pick(rng, &[2_000, 5_000])),
         _ => job.left = None,
     }
     pool.jobs.update(&seen, &job).await.unwrap();
 }
 
 #[test]
-fn attempts_end_after_any_change() {
+fn attempts_end_after_each_seeded_change() {
     for seed in 0..luthier_lab::few_or_all(20, 400) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
