@@ -205,7 +205,7 @@ pub use luthier_orchestrator::fleet::{
 
 /// The driver for work that runs in containers, with logs, probes and pull credentials.
 ///
-/// [`Containers`](containers::Containers) takes any [runtime](crate::runtime::ContainerRuntime).
+/// [`containers::Containers`] takes any [runtime](crate::runtime::ContainerRuntime).
 /// The feature `oci` adds one that needs no daemon, and `user-namespaces` runs it without root.
 #[cfg(feature = "fleet")]
 pub mod containers {
@@ -241,7 +241,7 @@ pub mod files {
 
 /// Addresses, routes and names for containers.
 ///
-/// The servers take [`NetworkSettings`](network::NetworkSettings), and each agent an
+/// The servers take [`network::NetworkSettings`], and each agent an
 /// `AgentNetwork`, which needs the feature `fleet-network`.
 #[cfg(any(feature = "fleet", feature = "net-node"))]
 pub mod network {
