@@ -21,7 +21,7 @@ impl<W: Spec> Client<W> {
     /// # Errors
     /// [`Exists`](ErrorKind::Exists) if work of this name has another spec or is being deleted, and
     /// [`Unavailable`](ErrorKind::Unavailable) while the
-    /// [backlog](super::ServerBuilder::with_backlog_limit) stays full.
+    /// [backlog](crate::fleet::ServerBuilder::with_backlog_limit) stays full.
     /// [`Invalid`](ErrorKind::Invalid) if a request is negative, if its [`Policy`] is out of bounds or names an unknown queue,
     /// and while a server of a release without that policy's settings is a member of the fleet.
     pub async fn create(&self, name: &str, spec: &W) -> Result<()> {

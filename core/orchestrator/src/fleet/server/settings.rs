@@ -179,9 +179,9 @@ impl<W: Spec, T: ?Sized> ServerBuilder<W, T> {
 
     /// Declares a queue, which replaces an earlier one of this name. Give all servers the same.
     ///
-    /// A work is in the queue that its [policy](super::Policy::with_queue) names. Without one, it is
-    /// in the queue that has the name of its [scope](super::Grant), if there is one, and else in
-    /// `default`. That has the weight 1 and no limit unless you declare it.
+    /// A work is in the queue that its [policy](crate::fleet::Policy::with_queue) names. Without
+    /// one, it is in the queue that has the name of its [scope](super::Grant), if there is one, and
+    /// else in `default`. That has the weight 1 and no limit unless you declare it.
     ///
     /// # Caveats
     /// - Work that names an undeclared queue is refused. If it exists, it waits with that reason.
