@@ -233,7 +233,7 @@ impl Backlog {
             backoff: Duration::ZERO,
             due: MonotonicTime::default(),
         };
-        self.ready.insert(waiting.queue, waiting.rank());
+        self.ready.insert(&waiting);
         self.all.insert(waiting.pod.uid.clone(), waiting);
     }
 
@@ -242,7 +242,7 @@ impl Backlog {
             return;
         };
         self.queues.unblock(waiting.queue, uid);
-        if self.ready.contains(waiting.queue, &waiting.rank()) {
+        if self.ready.contains(waiting) {
             self.wake_next(uid);
         }
         self.withdraw(uid);
@@ -360,7 +360,7 @@ impl Backlog {
     /// Makes a workload ready again without an attempt.
     pub(super) fn defer(&mut self, uid: &PodUid) {
         if let Some(waiting) = self.all.get(uid) {
-            self.ready.insert(waiting.queue, waiting.rank());
+            self.ready.insert(waiting);
         }
     }
 
@@ -380,7 +380,7 @@ impl Backlog {
         };
         let timer = (waiting.due, uid.clone());
         if self.resting.remove(&timer) || self.backing_off.remove(&timer) {
-            self.ready.insert(waiting.queue, waiting.rank());
+            self.ready.insert(waiting);
         }
     }
 
@@ -485,7 +485,7 @@ impl Backlog {
         let is_last = next.is_none() && line.lanes().len() == 1;
         if line.is_uniform()
             || is_last
-            || next.is_some_and(|it| self.ready.contains(waiting.queue, it))
+            || next.is_some_and(|(.., next)| self.ready.contains(&self.all[next]))
         {
             return None;
         }
@@ -539,7 +539,7 @@ impl Backlog {
         let timer = (waiting.due, uid.clone());
         self.resting.remove(&timer);
         self.backing_off.remove(&timer);
-        self.ready.remove(waiting.queue, &rank);
+        self.ready.remove(waiting);
     }
 }
 

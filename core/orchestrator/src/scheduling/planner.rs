@@ -372,7 +372,8 @@ impl<W: Workload> Planner<W> {
         Some((host, self.rooms.free(uid)?))
     }
 
-    /// Makes the preemptors of `host` compete again, so that its room goes by rank.
+    /// Makes the preemptors of `host` compete again, so that its room goes by rank. Only work of a
+    /// higher priority is tried before them.
     fn reopen_claims(&mut self, host: &str) {
         for uid in self.claims.on(host) {
             if let Some(room) = self.rooms.free(&Use::Claimed.uid(uid)) {

@@ -1,5 +1,7 @@
 //! The order and the cost of long backlogs.
 
+#[cfg(feature = "fleet")]
+mod claims;
 mod crowds;
 #[cfg(feature = "fleet")]
 mod rest;
@@ -9,8 +11,8 @@ use luthier_core::{Options, Runner};
 use luthier_env::Cancel;
 use luthier_sched::Resources;
 use luthier_sched::{
-    Decision, Event, Explanation, Framework, NodeSelector, NodeTerm, Operator, Rejection,
-    Requirement, Snapshot, plugins,
+    AffinityTerm, Decision, Event, Explanation, Framework, NodeSelector, NodeTerm, Operator,
+    PodSelector, Rejection, Requirement, Snapshot, plugins,
 };
 use luthier_store::MemoryStore;
 use serde::Deserialize;
@@ -34,6 +36,8 @@ struct Job {
     pool: Option<String>,
     /// Whether its selector also excludes a pool that is named like its label.
     has_own_selector: bool,
+    /// The label of the jobs with which it shares no pool.
+    apart_from: Option<String>,
     host: Option<String>,
     /// The host that it has last left.
     left: Option<String>,
@@ -55,6 +59,14 @@ impl Workload for Job {
         if self.has_own_selector {
             requirements.push(Requirement::new("pool", Operator::NotIn, [&*self.label]));
         }
+        let pod = match self.apart_from.as_deref() {
+            Some(label) => pod.with_anti_affinity(AffinityTerm::new(
+                "pool",
+                "default",
+                PodSelector::label("label", label),
+            )),
+            None => pod,
+        };
         pod.with_requests(Resources::new(self.cpu, self.memory))
             .with_priority(self.priority)
             .with_never_preempt(self.never_preempts)
@@ -112,6 +124,8 @@ struct Pool {
     hosts: Mirror<Machine>,
     attempts: Arc<AtomicUsize>,
     hints: Arc<AtomicUsize>,
+    #[cfg(feature = "fleet")]
+    restraints: Arc<MemoryCache<String, Restraint>>,
 }
 
 impl Pool {
@@ -123,12 +137,20 @@ impl Pool {
     async fn start_with(jobs: &[Job], configure: impl FnOnce(&mut Planner<Job>)) -> Self {
         let env = Env::simulated(1);
         let store = Arc::new(MemoryStore::new(&env));
+        let job_mirror = Mirror::start(&env, store.clone(), "jobs/");
+        let hosts = Mirror::start(&env, store, "hosts/");
+        let attempts = Arc::<AtomicUsize>::default();
+        let hints = Arc::<AtomicUsize>::default();
+        let scheduler = Counting(plugins::kubernetes(), attempts.clone(), hints.clone());
+        let scheduling = SchedulingLoop::new(scheduler, job_mirror.clone(), hosts.clone());
         let pool = Self {
-            jobs: Mirror::start(&env, store.clone(), "jobs/"),
-            hosts: Mirror::start(&env, store, "hosts/"),
-            attempts: Arc::default(),
-            hints: Arc::default(),
             env,
+            jobs: job_mirror,
+            hosts,
+            attempts,
+            hints,
+            #[cfg(feature = "fleet")]
+            restraints: scheduling.restraints(),
         };
         pool.add_host("usable", "jobs", CAPACITY).await;
         pool.add_host("foreign", "other", CAPACITY).await;
@@ -139,12 +161,6 @@ impl Pool {
                 .unwrap();
         }
 
-        let scheduler = Counting(
-            plugins::kubernetes(),
-            pool.attempts.clone(),
-            pool.hints.clone(),
-        );
-        let scheduling = SchedulingLoop::new(scheduler, pool.jobs.clone(), pool.hosts.clone());
         configure(&mut lock(&scheduling.state).planner);
         let mut runner = Runner::new(pool.env.clone());
         runner.add(scheduling, Options::default());
@@ -159,6 +175,11 @@ impl Pool {
             .create(name, &Machine(pool.to_owned(), capacity))
             .await
             .unwrap();
+    }
+
+    async fn remove_host(&self, name: &str) {
+        let host = self.hosts.get(name).unwrap();
+        self.hosts.delete(&host).await.unwrap();
     }
 
     async fn delete(&self, number: usize) {

@@ -18,6 +18,8 @@ pub(super) struct Claim {
     pub(super) host: String,
     /// The UIDs of the rooms that must become free.
     pub(super) awaited: Vec<PodUid>,
+    /// The holder of the reservation for which the choice of its victims has left room.
+    pub(super) yields_to: Option<PodUid>,
 }
 
 impl Claims {
@@ -39,8 +41,8 @@ impl Claims {
         Some(claim)
     }
 
-    pub(super) fn host(&self, uid: &PodUid) -> Option<&String> {
-        self.all.get(uid).map(|claim| &claim.host)
+    pub(super) fn get(&self, uid: &PodUid) -> Option<&Claim> {
+        self.all.get(uid)
     }
 
     pub(super) fn on(&self, host: &str) -> impl Iterator<Item = &PodUid> {

@@ -294,6 +294,7 @@ impl<W: Workload> Planner<W> {
                 Claim {
                     host,
                     awaited: vec![],
+                    yields_to: self.shown_holder().cloned(),
                 },
                 victims,
             ),

@@ -27,6 +27,10 @@ impl Reserved {
         self.rooms.iter().any(|(own, _)| own == host)
     }
 
+    fn priority(&self) -> i32 {
+        self.rooms[0].1.priority
+    }
+
     /// Returns its hosts for a message.
     fn hosts(&self) -> String {
         let first = &self.rooms[0].0;
@@ -59,16 +63,27 @@ impl<W: Workload> Planner<W> {
         self.reserved.as_ref().map(|reserved| &reserved.holder)
     }
 
+    /// Returns the workload that has the reservation, if the snapshot now shows that.
+    pub(super) fn shown_holder(&self) -> Option<&PodUid> {
+        let is_shown = |holder: &&PodUid| self.rooms.get(&Use::Reserved.uid(holder)).is_some();
+        self.holder().filter(is_shown)
+    }
+
     /// Prepares the snapshot for an attempt of `pod`.
+    ///
+    /// Of a claim and a reservation of one priority, the earlier holds. A workload sees all rooms
+    /// of the reservation or none, since two that each saw a gap for the other would wake each other.
     pub(super) fn show_reservation_to(&mut self, pod: &PodInfo) {
         let Some(reserved) = &self.reserved else {
             return;
         };
-        let is_ahead = self.backlog.precedes(&pod.uid, &reserved.holder);
-        let claimed = self.claims.host(&pod.uid);
+        let has_earlier_claim = self.claims.get(&pod.uid).is_some_and(|claim| {
+            pod.priority == reserved.priority()
+                && claim.yields_to.as_ref() != Some(&reserved.holder)
+        });
+        let is_ahead = has_earlier_claim || self.backlog.precedes(&pod.uid, &reserved.holder);
         for (host, held) in &reserved.rooms {
-            // Only a higher priority takes the room that a preemptor has claimed.
-            if is_ahead || (claimed == Some(host) && pod.priority >= held.priority) {
+            if is_ahead {
                 self.rooms.free(&Use::Reserved.uid(&held.uid));
                 continue;
             }

@@ -3,7 +3,7 @@
 use super::*;
 use luthier_store::Delete;
 
-fn choosy(number: usize, cpu: i64) -> Job {
+pub(super) fn choosy(number: usize, cpu: i64) -> Job {
     Job {
         label: number.to_string(),
         has_own_selector: true,
@@ -20,8 +20,7 @@ async fn freed_room_costs_the_same_attempts_behind_any_number_of_selectors() {
         for selectors in [200, 800] {
             let pool = Pool::start(&[]).await;
             if !has_foreign {
-                let foreign = pool.hosts.get("foreign").unwrap();
-                pool.hosts.delete(&foreign).await.unwrap();
+                pool.remove_host("foreign").await;
             }
             for number in 0..hosts + selectors {
                 let name = format!("{number:04}");

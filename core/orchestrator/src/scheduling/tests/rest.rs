@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 const QUEUES: [&str; 3] = ["default", "heavy", "capped"];
 const HOSTS: [&str; 3] = ["usable", "second", "third"];
 
-async fn pool_with_queues(jobs: &[Job], overtaking_limit: Duration) -> Pool {
+pub(super) async fn pool_with_queues(jobs: &[Job], overtaking_limit: Duration) -> Pool {
     let rule = |weight, cpu| QueueRule {
         weight,
         limits: BTreeMap::from([("cpu".to_owned(), cpu)]),
@@ -87,39 +87,20 @@ async fn job_that_avoids_only_other_hosts_stays_where_it_is() {
     assert_eq!(pool.attempts.load(Relaxed), 0);
 }
 
-#[tokio::test(start_paused = true)]
-async fn preemptor_keeps_its_claim_beside_a_later_reservation() {
-    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::ZERO).await;
-    for (name, queue) in [("0001", "heavy"), ("0002", "capped")] {
-        let urgent = Job {
-            priority: 1,
-            queue: Some(queue.to_owned()),
-            ..job(CAPACITY, 1)
-        };
-        pool.jobs.create(name, &urgent).await.unwrap();
-        pool.env.sleep(Duration::from_secs(2)).await;
-    }
-    pool.add_host("tiny", "jobs", 1).await;
-    pool.env.sleep(Duration::from_secs(400)).await;
-    let attempts = pool.attempts.load(Relaxed);
-    assert!(attempts < 50, "{attempts}");
-
-    pool.delete(0).await;
-    assert_eq!(pool.bound().await, [1]);
-}
-
 fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
     values[rng.below(values.len() as u64) as usize]
 }
 
-fn random_job(rng: &mut Rng) -> Job {
+fn random_job(rng: &mut Rng, labels: &[&str]) -> Job {
     Job {
         priority: pick(rng, &[0, 0, 1, 1, 2]),
         never_preempts: rng.below(5) == 0,
         queue: Some(pick(rng, &QUEUES).to_owned()),
         gang: (rng.below(6) == 0).then(|| rng.below(2).to_string()),
+        label: pick(rng, labels).to_owned(),
+        apart_from: (rng.below(8) == 0).then(|| pick(rng, labels).to_owned()),
         ..job(
-            pick(rng, &[2_000, 2_000, 5_000, CAPACITY]),
+            pick(rng, &[2_000, 2_000, 5_000, 6_000, CAPACITY]),
             pick(rng, &[1, 1, 6_000]),
         )
     }
@@ -136,21 +117,47 @@ async fn disturb_host(pool: &Pool, rng: &mut Rng) {
     written.unwrap();
 }
 
+/// Quarantines a host, allows it a trial, or trusts it again.
+fn disturb_trust(pool: &Pool, rng: &mut Rng) {
+    let host = pick(rng, &HOSTS).to_owned();
+    match pick(rng, &[None, None, Some(false), Some(true)]) {
+        Some(takes_trial) => pool
+            .restraints
+            .put(host.clone(), Restraint { host, takes_trial }),
+        None => pool.restraints.remove(&host),
+    }
+}
+
+/// Fills the index of selectors with jobs that fit nowhere, so that later jobs wait in the pools.
+async fn crowd_selectors(pool: &Pool) {
+    for number in 100..140 {
+        let job = super::crowds::choosy(number, 2 * CAPACITY);
+        pool.jobs
+            .create(&format!("{number:04}"), &job)
+            .await
+            .unwrap();
+    }
+}
+
 /// Changes one job or host as a user or a supervisor might, or lets time pass.
-async fn disturb(pool: &Pool, rng: &mut Rng) {
+async fn disturb(pool: &Pool, rng: &mut Rng, labels: &[&str]) {
     let name = format!("{:04}", rng.below(24));
     let Some(seen) = pool.jobs.get(&name) else {
-        pool.jobs.create(&name, &random_job(rng)).await.unwrap();
+        pool.jobs
+            .create(&name, &random_job(rng, labels))
+            .await
+            .unwrap();
         return;
     };
     let mut job = seen.value().clone();
-    match rng.below(10) {
+    match rng.below(11) {
         0 => return pool.delete(name.parse().unwrap()).await,
         1 => return pool.env.sleep(Duration::from_secs(rng.below(30))).await,
         2 => return disturb_host(pool, rng).await,
         3 | 4 => job.avoided = Vec::from_iter(job.host.clone()),
         5 => job.is_stuck = !job.is_stuck,
         6 => job.resized = Some(pick(rng, &[2_000, 5_000])),
+        7 => return disturb_trust(pool, rng),
         _ => job.left = None,
     }
     pool.jobs.update(&seen, &job).await.unwrap();
@@ -168,8 +175,16 @@ fn attempts_end_after_each_seeded_change() {
             for host in &HOSTS[1..] {
                 pool.add_host(host, "jobs", CAPACITY).await;
             }
+            // An empty host that no job may use ends most searches for a gap early.
+            if rng.below(4) > 0 {
+                pool.remove_host("foreign").await;
+            }
+            if rng.below(4) == 0 {
+                crowd_selectors(&pool).await;
+            }
+            let labels = pick(&mut rng, &[&["a"][..], &["a", "b"]]);
             for step in 0..200 {
-                disturb(&pool, &mut rng).await;
+                disturb(&pool, &mut rng, labels).await;
                 pool.bound().await;
                 let attempts = pool.attempts.swap(0, Relaxed);
                 assert!(attempts < 1_000, "{attempts} in step {step} of seed {seed}");
