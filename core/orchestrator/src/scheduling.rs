@@ -16,6 +16,7 @@ mod rooms;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use changes::Changes;
 pub(crate) use demand::{Demand, GangDemand, SeatGang, Supervisor};
 pub(crate) use fault::Fault;
 pub(crate) use planner::Restraint;
@@ -28,15 +29,12 @@ pub(crate) use {
 
 use super::{Mirror, Record};
 use async_trait::async_trait;
-use changes::Changes;
 use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, Shared, join_all},
     stream::BoxStream,
 };
-use luthier_core::{
-    Cache, ControlLoop, CounterFamily, Ctx, Delta, MemoryCache, MetricRecorder, Next, Sources,
-};
+use luthier_core::{Cache, ControlLoop, CounterFamily, Ctx, Delta, MetricRecorder, Next, Sources};
 use luthier_env::{Check, Env, Impact, MonotonicTime, TimeSlice, error_chain, lock};
 use luthier_sched::{NodeInfo, PodInfo, Scheduler};
 use luthier_store::{
@@ -45,12 +43,7 @@ use luthier_store::{
 use notes::Notes;
 use planner::{Planner, Write};
 use serde::Serialize;
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, sync::Mutex, time::Duration};
 use tokio::task::yield_now;
 
 /// The time for which the loop computes before other tasks get a turn, such as that which renews
@@ -184,7 +177,6 @@ pub(crate) struct Rules {
 pub struct SchedulingLoop<W, H> {
     workloads: Mirror<W>,
     hosts: Mirror<H>,
-    restraints: Arc<MemoryCache<String, Restraint>>,
     state: Mutex<State<W, H>>,
     metrics: MetricRecorder,
 }
@@ -193,7 +185,7 @@ struct State<W, H> {
     planner: Planner<W>,
     workload_changes: Changes<Delta<Record<W>>>,
     host_changes: BoxStream<'static, Delta<Record<H>>>,
-    restraint_changes: BoxStream<'static, Delta<Restraint>>,
+    restraint_changes: Changes<Delta<Restraint>>,
     /// Whether the mirrors may lack bindings that the planner does not account for.
     stale: bool,
     /// Whether the notes of the last leader have yet to be read.
@@ -224,14 +216,13 @@ struct Unsettled<W> {
 impl<W: Workload, H: Host> SchedulingLoop<W, H> {
     /// Creates a loop that places `workloads` on `hosts`.
     pub fn new(scheduler: impl Scheduler, workloads: Mirror<W>, hosts: Mirror<H>) -> Self {
-        let restraints = Arc::new(MemoryCache::synced());
         // The subscription to hosts precedes that of `sources`, so a change is in it before it
         // triggers a reconcile.
         let state = State {
             planner: Planner::new(Box::new(scheduler)),
             workload_changes: Changes::new(workloads.subscribe()),
             host_changes: hosts.subscribe(),
-            restraint_changes: restraints.subscribe(),
+            restraint_changes: Changes::new(futures::stream::pending().boxed()),
             stale: true,
             lacks_notes: false,
             refresh: None,
@@ -241,7 +232,6 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
         Self {
             workloads,
             hosts,
-            restraints,
             state: Mutex::new(state),
             metrics: MetricRecorder::default(),
         }
@@ -267,10 +257,11 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
         self
     }
 
-    /// Returns the restraints that it obeys, by host, for the caller to fill.
+    /// Obeys `restraints`, which it reads after the changes of workloads and before each plan.
     #[cfg(feature = "fleet")]
-    pub(crate) fn restraints(&self) -> Arc<MemoryCache<String, Restraint>> {
-        self.restraints.clone()
+    pub(crate) fn restrained(self, restraints: BoxStream<'static, Delta<Restraint>>) -> Self {
+        lock(&self.state).restraint_changes = Changes::new(restraints);
+        self
     }
 
     /// Counts its [`DECISIONS`] in `metrics`.
@@ -474,9 +465,6 @@ impl<W: Workload, H: Host> State<W, H> {
             self.planner.host_changed(now, delta);
             has_host_changed = true;
         }
-        while let Some(Some(delta)) = self.restraint_changes.next().now_or_never() {
-            self.planner.restraint_changed(delta);
-        }
         if has_host_changed {
             self.failing.retain(|name, _| self.planner.needs_host(name));
         }
@@ -494,6 +482,11 @@ impl<W: Workload, H: Host> State<W, H> {
             if slice.is_over(env, TIME_SLICE) {
                 return false;
             }
+        }
+
+        // These come last, since the failure that has queued a workload may also close its host.
+        while let Some(delta) = self.restraint_changes.pop() {
+            self.planner.restraint_changed(delta);
         }
         true
     }
@@ -521,10 +514,11 @@ impl<W: Workload, H: Host> ControlLoop for SchedulingLoop<W, H> {
     }
 
     fn sources(&self, sources: &mut Sources<()>) {
+        let state = lock(&self.state);
         sources
             .once(())
-            .stream(lock(&self.state).workload_changes.triggers())
-            .watch(&*self.restraints, |_| vec![()])
+            .stream(state.workload_changes.triggers())
+            .stream(state.restraint_changes.triggers())
             .watch(&self.hosts, |_| vec![()]);
     }
 

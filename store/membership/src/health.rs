@@ -28,7 +28,7 @@ pub enum MachineState {
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MachineReason {
-    /// Several different works have failed early on it, one after another.
+    /// Several different works in a row have failed early on it, or one for which its driver blames it.
     RunsFail,
     /// Its disk is slow.
     DiskSlow,
@@ -146,7 +146,7 @@ impl fmt::Display for MachineState {
 impl fmt::Display for MachineReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::RunsFail => "different works have failed early on it",
+            Self::RunsFail => "runs have failed early on it",
             Self::DiskSlow => "its disk is slow",
             Self::TrialsFail => "its trials fail while other agents are sound",
             Self::CannotStart => "it reports that it can start no work",

@@ -88,6 +88,8 @@ struct Waiting {
     shape: Option<u64>,
     /// Whether its last attempt has claimed the room of victims.
     has_claim: bool,
+    /// Whether any run was stopped for its sake.
+    has_victims: bool,
     /// Whether its last refusal has put it in the pool of its priority, instead of its own line.
     is_pooled: bool,
     /// The last refusal, if it was then at the front of its line. It has bits for every host.
@@ -228,6 +230,7 @@ impl Backlog {
             extras,
             shape: None,
             has_claim: false,
+            has_victims: false,
             is_pooled: false,
             rejection: None,
             backoff: Duration::ZERO,
@@ -346,6 +349,14 @@ impl Backlog {
             self.resting.insert((waiting.due, uid.clone()));
         }
         is_new
+    }
+
+    /// Records that runs are stopped for the workload that is in an attempt.
+    pub(super) fn preempted_for(&mut self, uid: &PodUid) {
+        self.withdraw(uid);
+        if let Some(waiting) = self.all.get_mut(uid) {
+            waiting.has_victims = true;
+        }
     }
 
     /// Parks a workload that no event can help, outside the lines.

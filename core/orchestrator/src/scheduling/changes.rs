@@ -11,7 +11,7 @@ use std::{
 use tokio::sync::Notify;
 
 /// A second subscription for the triggers would queue every object and every change once more.
-pub(super) struct Changes<T> {
+pub(crate) struct Changes<T> {
     stream: BoxStream<'static, T>,
     arrived: Arc<Arrived>,
 }
@@ -26,7 +26,7 @@ impl Wake for Arrived {
 }
 
 impl<T> Changes<T> {
-    pub(super) fn new(stream: BoxStream<'static, T>) -> Self {
+    pub(crate) fn new(stream: BoxStream<'static, T>) -> Self {
         Self {
             stream,
             arrived: Arc::default(),
@@ -34,7 +34,7 @@ impl<T> Changes<T> {
     }
 
     /// Returns the next change. After `None`, the next one to arrive causes a trigger.
-    pub(super) fn pop(&mut self) -> Option<T> {
+    pub(crate) fn pop(&mut self) -> Option<T> {
         let waker = Waker::from(self.arrived.clone());
         match self
             .stream
@@ -45,7 +45,7 @@ impl<T> Changes<T> {
         }
     }
 
-    pub(super) fn triggers(&self) -> impl Stream<Item = Vec<()>> + Send + use<T> {
+    pub(crate) fn triggers(&self) -> impl Stream<Item = Vec<()>> + Send + use<T> {
         stream::unfold(self.arrived.clone(), |arrived| async move {
             arrived.0.notified().await;
             Some((vec![()], arrived))

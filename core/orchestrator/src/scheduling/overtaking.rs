@@ -115,6 +115,12 @@ impl Overtaking {
         Some(&self.timers.reservation.as_ref()?.host)
     }
 
+    /// Returns whether the running timer is that of this workload, perhaps from an earlier leader.
+    pub(super) fn is_holder(&self, (name, created): (&str, Revision)) -> bool {
+        let reservation = self.timers.reservation.as_ref();
+        reservation.is_some_and(|it| it.holder.name == name && it.holder.created == created.0)
+    }
+
     /// Records a reservation. One that takes over from another gets only the time that is left, or
     /// a succession of holders could keep a host idle.
     pub(super) fn reserve(

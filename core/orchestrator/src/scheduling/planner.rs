@@ -50,6 +50,8 @@ pub(super) struct Planner<W> {
     claims: Claims,
     gangs: Gangs,
     reserved: Option<Reserved>,
+    /// The number of reservations that were made.
+    reservations: u64,
     restraints: Restraints,
     labels: Labels,
     /// The workloads that are bound to a missing host, each with the time to unbind it.
@@ -120,6 +122,7 @@ impl<W: Workload> Planner<W> {
             claims: Claims::default(),
             gangs: Gangs::default(),
             reserved: None,
+            reservations: 0,
             restraints: Restraints::default(),
             labels: Labels::default(),
             orphans: BTreeMap::new(),
@@ -372,8 +375,7 @@ impl<W: Workload> Planner<W> {
         Some((host, self.rooms.free(uid)?))
     }
 
-    /// Makes the preemptors of `host` compete again, so that its room goes by rank. Only work of a
-    /// higher priority is tried before them.
+    /// Makes the preemptors of `host` compete again, so that its room goes by rank.
     fn reopen_claims(&mut self, host: &str) {
         for uid in self.claims.on(host) {
             if let Some(room) = self.rooms.free(&Use::Claimed.uid(uid)) {

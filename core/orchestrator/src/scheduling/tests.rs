@@ -7,6 +7,8 @@ mod crowds;
 mod rest;
 
 use super::*;
+#[cfg(feature = "fleet")]
+use luthier_core::MemoryCache;
 use luthier_core::{Options, Runner};
 use luthier_env::Cancel;
 use luthier_sched::Resources;
@@ -150,8 +152,10 @@ impl Pool {
             attempts,
             hints,
             #[cfg(feature = "fleet")]
-            restraints: scheduling.restraints(),
+            restraints: Arc::new(MemoryCache::synced()),
         };
+        #[cfg(feature = "fleet")]
+        let scheduling = scheduling.restrained(pool.restraints.subscribe());
         pool.add_host("usable", "jobs", CAPACITY).await;
         pool.add_host("foreign", "other", CAPACITY).await;
         for (number, job) in jobs.iter().enumerate() {

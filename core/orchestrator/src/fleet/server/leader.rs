@@ -30,10 +30,10 @@ use crate::{
 use candidacy::Candidacy;
 use deposal::{depose_silent_leaders, end_earlier_term};
 use eviction::Eviction;
-use futures::future::join3;
+use futures::{future::join3, stream::BoxStream};
 use gangs::Gangs;
 use leases::Leases;
-use luthier_core::{Leadership, MemoryCache, MetricRecorder, Options, Runner, lead};
+use luthier_core::{Delta, Leadership, MetricRecorder, Options, Runner, lead};
 use luthier_env::{Cancel, Env, Task};
 use luthier_membership::ServerMonitor;
 use luthier_sched::Scheduler;
@@ -43,11 +43,11 @@ use quarantine::Quarantine;
 use readiness::Readiness;
 use std::{sync::Arc, time::Duration};
 
-/// The restraints that a scheduler obeys, by agent.
-type Restraints = Arc<MemoryCache<String, Restraint>>;
+/// The changes of the restraints that a scheduler obeys.
+type Restraints = BoxStream<'static, Delta<Restraint>>;
 
 pub(super) type AddScheduler<W> = Box<
-    dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>, MetricRecorder, Rules) -> Restraints
+    dyn Fn(&mut Runner, Mirror<Entry<W>>, Mirror<Offer>, MetricRecorder, Rules, Restraints)
         + Send
         + Sync,
 >;
@@ -116,14 +116,15 @@ pub(super) fn campaign<W: Spec>(
 
         let work = mirrors.work.fenced(term);
         let recorder = &metrics.recorder;
-        let restraints = add_scheduler(
+        let quarantine = Quarantine::new(&own, &mirrors, term, has_quarantine);
+        add_scheduler(
             &mut runner,
             work.clone(),
             mirrors.hosts.clone(),
             recorder.clone(),
             rules.clone(),
+            quarantine.restraints(),
         );
-        let quarantine = Quarantine::new(&own, &mirrors, term, restraints, has_quarantine);
         runner.add(quarantine, Options::default());
         let eviction = Eviction::new(&own, &store, &mirrors, term, agent_timeout, recorder);
         runner.add(eviction, Options::default());
@@ -150,11 +151,11 @@ pub(super) fn campaign<W: Spec>(
 pub(super) fn adding_scheduler<W: Spec, S: Scheduler>(
     new: impl Fn() -> S + Send + Sync + 'static,
 ) -> AddScheduler<W> {
-    Box::new(move |runner, work, hosts, metrics, rules| {
-        let scheduling =
-            SchedulingLoop::new(new(), work, hosts).supervised(Entry::demand, seat_all, rules);
-        let restraints = scheduling.restraints();
-        runner.add(scheduling.counting(metrics), Options::default());
-        restraints
+    Box::new(move |runner, work, hosts, metrics, rules, restraints| {
+        let scheduling = SchedulingLoop::new(new(), work, hosts)
+            .supervised(Entry::demand, seat_all, rules)
+            .restrained(restraints)
+            .counting(metrics);
+        runner.add(scheduling, Options::default());
     })
 }

@@ -231,6 +231,39 @@ fn gang_that_fits_only_on_a_broken_agent_waits_there_for_its_recovery() {
 }
 
 #[test]
+fn gang_that_has_returned_to_a_broken_agent_seeks_another_within_ten_minutes() {
+    yard(async |y| {
+        y.ground().broken.insert("a".into());
+        y.agent("a", 1).await;
+        y.agent("b", 1).await;
+        create_gang(&y, "g", 2).await;
+        y.sleep(60).await;
+
+        y.agent("c", 1).await;
+        y.sleep(600).await;
+        assert_eq!(y.running().await.len(), 2);
+    });
+}
+
+#[test]
+fn gang_returns_to_the_agent_of_a_failure_once_a_stop_elsewhere_hangs() {
+    yard(async |y| {
+        y.agent("a", 1).await;
+        y.agent("b", 1).await;
+        create_gang(&y, "g", 2).await;
+        let failing = y.nth_run("g-0", 1).await;
+        let peer = y.nth_run("g-1", 1).await;
+        y.ground().hanging.extend(peer.agent);
+        y.agent("c", 1).await;
+        y.sleep(5).await;
+
+        y.exit(&failing, 1);
+        y.sleep(90).await;
+        assert_eq!(y.running().await, ["g-0", "g-1"]);
+    });
+}
+
+#[test]
 fn overdue_gang_is_not_overtaken_for_ever() {
     yard_with(
         |server| server.with_overtaking_limit(MINUTE),

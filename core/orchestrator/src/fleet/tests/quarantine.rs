@@ -358,3 +358,25 @@ fn exit_that_the_driver_blames_on_the_machine_is_excused_once() {
         assert_eq!(ward.most_runs("pinned").await, 2);
     });
 }
+
+#[test]
+fn excused_job_does_not_return_to_the_blamed_agent_while_the_others_are_full() {
+    ward(None, async |ward| {
+        *lock(&ward.lacks_program) = true;
+        for (number, place) in ["a", "b"].repeat(4).into_iter().enumerate() {
+            let pinned = Batch {
+                place: Some(place.to_owned()),
+                ..Batch::default()
+            };
+            ward.client
+                .create(&format!("full-{number}"), &pinned)
+                .await
+                .unwrap();
+        }
+        // They end before the first trial.
+        ward.env.sleep(10 * SECOND).await;
+
+        assert_eq!(ward.failures("job", 1, &Batch::default()).await, 0);
+        assert_eq!(ward.most_runs("job").await, 2);
+    });
+}

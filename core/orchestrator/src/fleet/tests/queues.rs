@@ -119,6 +119,30 @@ fn large_work_gets_its_room_beside_a_limit_and_a_queue_that_can_get_none() {
 }
 
 #[test]
+fn next_leader_keeps_a_reservation_beside_younger_urgent_work_of_another_queue() {
+    let urgent = |cores| Unit {
+        priority: 1,
+        ..queued("light", cores)
+    };
+    let configure = |server| with_queues(server).with_overtaking_limit(MINUTE);
+    yard_with(configure, async move |mut y| {
+        y.agent("a", 4).await;
+        y.run("service", &urgent(1)).await;
+        y.create("large", &queued("heavy", 4)).await;
+        y.expect_message("large", "reserved").await;
+        y.create("small", &queued("heavy", 1)).await;
+        y.create("urgent", &urgent(4)).await;
+        // The leader stores the reservation with its next tick.
+        y.sleep(10).await;
+
+        let server = Server::builder(&y.machines.boot("server"), FIRST);
+        y.server = configure(server).start().await.unwrap();
+        y.sleep(20).await;
+        assert_eq!(y.running().await, ["service"]);
+    });
+}
+
+#[test]
 fn lost_run_is_replaced_although_its_queue_is_at_its_limit() {
     yard_with(with_queues, async |y| {
         y.agent("a", 3).await;

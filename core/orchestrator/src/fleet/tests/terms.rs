@@ -55,6 +55,8 @@ pub(super) struct Ground {
     pub(super) starts: Vec<(String, Run)>,
     pub(super) disks: BTreeSet<String>,
     pub(super) releases_fail: bool,
+    /// The agents on which stops never return.
+    pub(super) hanging: BTreeSet<String>,
     /// The agents on which starts fail.
     pub(super) broken: BTreeSet<String>,
 }
@@ -116,6 +118,9 @@ impl Driver<Unit> for Recorder {
     }
 
     async fn stop(&self, id: &str) -> Result<(), DriverError> {
+        if lock(&self.ground).hanging.contains(&self.agent) {
+            return std::future::pending().await;
+        }
         lock(&self.ground).runs.remove(id);
         Ok(())
     }

@@ -8,7 +8,7 @@ use crate::scheduling::queues::{Obstacle, QueueId, Queues, Rank};
 use luthier_sched::PodUid;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The workloads that are due for an attempt, by queue and by whether they have a claim. No set is
+/// The workloads that are due for an attempt, by queue and by whether they have victims. No set is
 /// empty.
 #[derive(Default)]
 pub(super) struct Ready(BTreeMap<(QueueId, bool), BTreeSet<Rank>>);
@@ -35,23 +35,23 @@ impl Ready {
         ranks.is_some_and(|ranks| ranks.contains(&waiting.rank()))
     }
 
-    /// Returns the next workload. Preemptors go first within their priority, so that they have
-    /// their claims again before other work sees the room of their victims.
+    /// Returns the next workload. Those with victims go first within their priority, so that they
+    /// have their claims again before other work sees that room.
     pub(super) fn first(&self, queues: &Queues) -> Option<&Rank> {
         let firsts = self
             .0
             .iter()
             .filter_map(|(key, ranks)| Some((*key, ranks.first()?)));
-        let first = firsts.min_by_key(|((queue, has_claim), rank)| {
+        let first = firsts.min_by_key(|((queue, has_victims), rank)| {
             let (priority, share, rank) = queues.order(*queue, rank);
-            (priority, !has_claim, share, rank)
+            (priority, !has_victims, share, rank)
         });
         first.map(|(_, rank)| rank)
     }
 }
 
 fn key(waiting: &Waiting) -> (QueueId, bool) {
-    (waiting.queue, waiting.has_claim)
+    (waiting.queue, waiting.has_victims)
 }
 
 impl Backlog {

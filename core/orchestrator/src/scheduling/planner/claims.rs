@@ -1,4 +1,4 @@
-//! The preemptors whose victims are stopping, by name and by host.
+//! The preemptors whose victims are stopping, by name, by host and by priority.
 
 use luthier_sched::{PodInfo, PodUid, Rejection};
 use std::{
@@ -10,16 +10,18 @@ use std::{
 pub(super) struct Claims {
     all: BTreeMap<PodUid, Claim>,
     by_host: BTreeMap<String, BTreeSet<PodUid>>,
+    by_priority: BTreeSet<(i32, PodUid)>,
     /// The last preemptor that has to go on waiting, with the reason, until any room is freed.
     pub(super) last_wait: Option<(Arc<PodInfo>, Rejection)>,
 }
 
 pub(super) struct Claim {
     pub(super) host: String,
+    pub(super) priority: i32,
     /// The UIDs of the rooms that must become free.
     pub(super) awaited: Vec<PodUid>,
-    /// The holder of the reservation for which the choice of its victims has left room.
-    pub(super) yields_to: Option<PodUid>,
+    /// The number of the reservation for which the choice of its victims has left room.
+    pub(super) yields_to: Option<u64>,
 }
 
 impl Claims {
@@ -27,11 +29,13 @@ impl Claims {
         self.remove(&uid);
         let on_host = self.by_host.entry(claim.host.clone()).or_default();
         on_host.insert(uid.clone());
+        self.by_priority.insert((claim.priority, uid.clone()));
         self.all.insert(uid, claim);
     }
 
     pub(super) fn remove(&mut self, uid: &PodUid) -> Option<Claim> {
         let claim = self.all.remove(uid)?;
+        self.by_priority.remove(&(claim.priority, uid.clone()));
         if let Some(on_host) = self.by_host.get_mut(&claim.host) {
             on_host.remove(uid);
             if on_host.is_empty() {
@@ -49,9 +53,17 @@ impl Claims {
         self.by_host.get(host).into_iter().flatten()
     }
 
+    pub(super) fn below(&self, priority: i32) -> impl Iterator<Item = &PodUid> {
+        let lower = self
+            .by_priority
+            .iter()
+            .take_while(move |(own, _)| *own < priority);
+        lower.map(|(_, uid)| uid)
+    }
+
     pub(super) fn remove_host(&mut self, host: &str) {
         for uid in self.by_host.remove(host).unwrap_or_default() {
-            self.all.remove(&uid);
+            self.remove(&uid);
         }
     }
 }

@@ -82,10 +82,13 @@ impl<W: Workload> Planner<W> {
             rooms.any(|room| room.pod.priority < pod.priority)
         });
         let is_moving = self.known[&pod.uid].record.host().is_some();
-        let choice = match claim.as_ref().and_then(|it| self.repeat_wait(pod, it)) {
+        let mut choice = match claim.as_ref().and_then(|it| self.repeat_wait(pod, it)) {
             Some(choice) => choice,
-            None => self.choose_with_care(pod)?,
+            None => self.choose_with_care(pod, None)?,
         };
+        if claim.is_none() {
+            choice = self.disregard_lower_claims(pod, choice)?;
+        }
         let has_found_room = match choice {
             Choice::Bind(_) => true,
             Choice::Preempt(..) => claim.is_none(),
@@ -105,6 +108,9 @@ impl<W: Workload> Planner<W> {
             }
             Choice::Preempt(host, victims, why) => {
                 self.placed(&pod.uid);
+                if claim.is_none() && self.has_run(&victims) {
+                    self.backlog.preempted_for(&pod.uid);
+                }
                 let cluster = &self.rooms.cluster;
                 self.backlog.refused(now, &pod.uid, &why, true, cluster);
                 plan.refused.push(pod.uid.0.to_string());
@@ -127,6 +133,41 @@ impl<W: Workload> Planner<W> {
         let (earlier, why) = self.claims.last_wait.as_ref()?;
         let is_hopeless = self.backlog.is_no_easier(&pod.uid, &earlier.uid);
         is_hopeless.then(|| Choice::Preempt(claim.host.clone(), vec![], why.clone()))
+    }
+
+    /// Asks again without the claims of lower priorities, if `choice` would stop a run. A scheduler
+    /// weighs a claim like a run, although it costs nothing to take.
+    fn disregard_lower_claims(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        choice: Choice,
+    ) -> Result<Choice, Fault> {
+        if !matches!(&choice, Choice::Preempt(_, victims, _) if self.has_run(victims)) {
+            return Ok(choice);
+        }
+        let mut unclaimed = None;
+        let lower = self.claims.below(pod.priority);
+        for room in lower.filter_map(|uid| self.rooms.get(&Use::Claimed.uid(uid))) {
+            let unclaimed = unclaimed.get_or_insert_with(|| self.rooms.cluster.fork());
+            unclaimed.remove_pod(&room.pod.uid, room.node);
+        }
+        if unclaimed.is_none() {
+            return Ok(choice);
+        }
+
+        let cheaper = self.choose_with_care(pod, unclaimed.as_ref())?;
+        let (Choice::Bind(host) | Choice::Preempt(host, ..)) = &cheaper else {
+            return Ok(choice);
+        };
+        self.claims.last_wait = None;
+        self.reopen_claims(host);
+        Ok(cheaper)
+    }
+
+    /// Returns whether any of `victims` is a run that is not stopping yet.
+    fn has_run(&self, victims: &[PodUid]) -> bool {
+        let mut rooms = victims.iter().filter_map(|uid| self.rooms.get(uid));
+        rooms.any(|room| room.usage == Use::Bound)
     }
 
     /// Parks a workload or a gang that fits nowhere. Its message `is_stale` if it had a claim.
@@ -293,8 +334,9 @@ impl<W: Workload> Planner<W> {
             None => (
                 Claim {
                     host,
+                    priority: pod.priority,
                     awaited: vec![],
-                    yields_to: self.shown_holder().cloned(),
+                    yields_to: self.shown_reservation(),
                 },
                 victims,
             ),
@@ -333,6 +375,8 @@ impl<W: Workload> Planner<W> {
 
         let host = claim.host.clone();
         self.rooms.reserve(pod, Use::Claimed, &host)?;
+        // An update may have changed it since the victims were chosen.
+        claim.priority = pod.priority;
         self.claims.insert(pod.uid.clone(), claim);
 
         let reason = format!("waiting for other work to stop on {host}");

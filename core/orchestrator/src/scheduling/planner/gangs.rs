@@ -43,6 +43,12 @@ impl Gangs {
         key
     }
 
+    /// Returns the member that stands for a complete gang in the backlog.
+    pub(super) fn first(&self, key: &str) -> Option<&PodUid> {
+        let (_, pod) = self.0.get(key)?.lineup.first()?;
+        Some(&pod.uid)
+    }
+
     pub(super) fn leave(&mut self, key: &str, created: Revision, uid: &PodUid) {
         if let Some(gang) = self.0.get_mut(key) {
             gang.members.remove(&(created, uid.clone()));
@@ -106,8 +112,12 @@ impl<W: Workload> Planner<W> {
         plan: &mut Plan<W>,
     ) -> Result<(), Fault> {
         let first = &members[0];
-        let hosts = match self.choose_gang(members, None)? {
-            Ok(hosts) => self.avoiding_failures(members, hosts)?,
+        let mut choice = self.choose_gang(members, None)?;
+        if let Ok(hosts) = choice {
+            choice = self.avoiding_failures(members, hosts)?;
+        }
+        let hosts = match choice {
+            Ok(hosts) => hosts,
             Err(why) => {
                 self.refuse(now, first, why, false, plan);
                 return Ok(());
@@ -182,24 +192,37 @@ impl<W: Workload> Planner<W> {
     }
 
     /// Returns other hosts than `chosen`, if a member has failed on one and the gang fits elsewhere.
+    /// Until its own runs have stopped it is refused instead, since their room may be enough.
     fn avoiding_failures(
         &mut self,
         members: &[Arc<PodInfo>],
         chosen: Vec<String>,
-    ) -> Result<Vec<String>, Fault> {
+    ) -> Result<Result<Vec<String>, Rejection>, Fault> {
         let known = members.iter().map(|pod| &self.known[&pod.uid]);
         let failed_on = Vec::from_iter(known.filter_map(|it| it.last_failed_on.as_deref()));
         if chosen
             .iter()
             .all(|host| !failed_on.contains(&host.as_str()))
         {
-            return Ok(chosen);
+            return Ok(Ok(chosen));
         }
 
         let mut others = self.rooms.cluster.fork();
         for info in failed_on.into_iter().filter_map(|host| self.info(host)) {
             others.set_node(closed(&info));
         }
-        Ok(self.choose_gang(members, Some(&others))?.unwrap_or(chosen))
+        let elsewhere = self.choose_gang(members, Some(&others))?;
+        if members.iter().any(|pod| self.is_stopping(&pod.uid)) {
+            return Ok(elsewhere);
+        }
+        Ok(elsewhere.or(Ok(chosen)))
+    }
+
+    /// Returns whether a member has a run that is stopping on a host that it could get again.
+    fn is_stopping(&self, member: &PodUid) -> bool {
+        let known = &self.known[member];
+        let is_usable =
+            |host: &String| self.hosts.contains_key(host) && !known.avoided.contains(host);
+        known.stopping_on.iter().any(is_usable)
     }
 }

@@ -63,10 +63,10 @@ impl<W: Workload> Planner<W> {
         self.reserved.as_ref().map(|reserved| &reserved.holder)
     }
 
-    /// Returns the workload that has the reservation, if the snapshot now shows that.
-    pub(super) fn shown_holder(&self) -> Option<&PodUid> {
-        let is_shown = |holder: &&PodUid| self.rooms.get(&Use::Reserved.uid(holder)).is_some();
-        self.holder().filter(is_shown)
+    /// Returns the number of the reservation, if the snapshot now shows one.
+    pub(super) fn shown_reservation(&self) -> Option<u64> {
+        let room = self.rooms.get(&Use::Reserved.uid(self.holder()?));
+        room.map(|_| self.reservations)
     }
 
     /// Prepares the snapshot for an attempt of `pod`.
@@ -78,8 +78,7 @@ impl<W: Workload> Planner<W> {
             return;
         };
         let has_earlier_claim = self.claims.get(&pod.uid).is_some_and(|claim| {
-            pod.priority == reserved.priority()
-                && claim.yields_to.as_ref() != Some(&reserved.holder)
+            pod.priority == reserved.priority() && claim.yields_to != Some(self.reservations)
         });
         let is_ahead = has_earlier_claim || self.backlog.precedes(&pod.uid, &reserved.holder);
         for (host, held) in &reserved.rooms {
@@ -113,6 +112,7 @@ impl<W: Workload> Planner<W> {
         match &self.reserved {
             Some(reserved) if reserved.holder == pod.uid => return Some(reserved.hosts()),
             Some(reserved) if !self.backlog.precedes(&pod.uid, &reserved.holder) => return None,
+            _ if self.overtaking.is_holder((&pod.uid.0, created)) => {}
             _ if !self.backlog.has_turn(&pod.uid, may_get_room) => return None,
             _ => {}
         }
@@ -139,6 +139,7 @@ impl<W: Workload> Planner<W> {
             let shown = PodInfo::clone(member).with_priority(pod.priority);
             Arc::new(shown.with_terminating(true))
         });
+        self.reservations += 1;
         let reserved = self.reserved.insert(Reserved {
             holder: pod.uid.clone(),
             rooms: hosts.into_iter().zip(shown).collect(),

@@ -7,7 +7,7 @@
 use super::{Planner, decisions::Choice};
 use crate::{Workload, scheduling::Fault};
 use luthier_core::Delta;
-use luthier_sched::{Event, NodeInfo, PodInfo, Rejection};
+use luthier_sched::{Event, NodeInfo, PodInfo, Rejection, Snapshot};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A host that the supervisor distrusts.
@@ -66,16 +66,20 @@ impl<W: Workload> Planner<W> {
         }
     }
 
-    /// Asks the scheduler about `pod`, with regard to the failures of runs.
-    pub(super) fn choose_with_care(&mut self, pod: &Arc<PodInfo>) -> Result<Choice, Fault> {
+    /// Asks the scheduler about the cluster or a `variant` of it, with regard to failed runs.
+    pub(super) fn choose_with_care(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        variant: Option<&Snapshot>,
+    ) -> Result<Choice, Fault> {
         let known = &self.known[&pod.uid];
         let is_moving = known.record.host().is_some();
         let failed_on = known.last_failed_on.clone();
 
-        let choice = self.choose(pod, None)?;
+        let choice = self.choose(pod, variant)?;
         match &choice {
             Choice::Bind(host) if failed_on.as_deref() == Some(host.as_str()) => {
-                let mut others = self.rooms.cluster.fork();
+                let mut others = variant.unwrap_or(&self.rooms.cluster).fork();
                 if let Some(info) = self.info(host) {
                     others.set_node(closed(&info));
                 }
@@ -85,7 +89,7 @@ impl<W: Workload> Planner<W> {
                 })
             }
             Choice::Wait(why) if !is_moving && self.depends_on_restrained(pod, why) => {
-                let mut reopened = self.rooms.cluster.fork();
+                let mut reopened = variant.unwrap_or(&self.rooms.cluster).fork();
                 for info in self.restraints.closed.values() {
                     reopened.set_node(info.clone());
                 }

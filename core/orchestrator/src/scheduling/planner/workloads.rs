@@ -120,12 +120,12 @@ impl<W: Workload> Planner<W> {
         };
         let seeks_room = is_active && (host.is_none() || is_moving || is_resizing);
         let has_no_prospect = former.as_ref().is_some_and(|it| it.has_no_prospect);
+        let avoids_the_same = former
+            .as_ref()
+            .is_some_and(|it| *it.avoided == *demand.avoided);
         let is_unchanged = self.backlog.get(&uid) == Some(&pod)
-            && former.is_some_and(|it| {
-                *it.avoided == *demand.avoided
-                    && it.record.kv.created == created
-                    && it.gang.is_none()
-            });
+            && avoids_the_same
+            && former.is_some_and(|it| it.record.kv.created == created && it.gang.is_none());
 
         let mut gang = None;
         if !seeks_room || !pod.gates.is_empty() {
@@ -162,6 +162,9 @@ impl<W: Workload> Planner<W> {
         self.known.insert(uid.clone(), known);
         if let Some(key) = gang {
             self.line_up(&key, &uid);
+            if let Some(first) = self.gangs.first(&key).filter(|_| !avoids_the_same) {
+                self.backlog.wake(first);
+            }
         }
     }
 

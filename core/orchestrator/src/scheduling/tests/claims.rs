@@ -134,3 +134,76 @@ async fn claimed_room_goes_to_work_of_a_higher_priority() {
     pool.delete(0).await;
     assert_eq!(pool.bound().await, [2]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_takes_a_lower_claim_on_a_stopping_run_instead_of_a_victim() {
+    // The healthy run is on another host, or beside the stopping one.
+    for (cpu, healthy_on) in [(CAPACITY, "second"), (CAPACITY / 2, "usable")] {
+        let stopping = Job {
+            left: Some("usable".to_owned()),
+            pool: Some("nowhere".to_owned()),
+            ..job(cpu, 1)
+        };
+        let pool = pool_with_queues(&[stopping], Duration::MAX).await;
+        submit(&pool, 9, running_on(healthy_on, 0, job(cpu, 1))).await;
+        if healthy_on == "second" {
+            pool.add_host("second", "jobs", CAPACITY).await;
+        }
+        submit(&pool, 1, job(cpu, 1)).await;
+        submit(&pool, 2, urgent("default", cpu, 1)).await;
+        assert_eq!(pool.bound().await, [9]);
+
+        pool.delete(0).await;
+        assert_eq!(pool.bound().await, [2, 9]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lower_claim_that_repels_a_preemptor_from_an_empty_host_costs_no_victim() {
+    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
+    let lower = Job {
+        label: "lower".to_owned(),
+        ..urgent("default", CAPACITY, 1)
+    };
+    submit(&pool, 1, lower).await;
+    pool.add_host("small", "jobs", 100).await;
+    let higher = Job {
+        priority: 2,
+        apart_from: Some("lower".to_owned()),
+        ..job(100, 1)
+    };
+    submit(&pool, 2, higher).await;
+    assert_eq!(pool.bound().await, [2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservation_that_moves_to_the_host_of_a_claim_is_later_than_that() {
+    let running = [
+        running_on("usable", 0, job(CAPACITY, 1)),
+        running_on("second", 1, job(CAPACITY, 1)),
+    ];
+    let pool = pool_with_queues(&running, Duration::ZERO).await;
+    pool.add_host("second", "jobs", 2 * CAPACITY - 1).await;
+    submit(&pool, 2, patient(CAPACITY)).await;
+    submit(&pool, 3, urgent("default", CAPACITY, 1)).await;
+    pool.remove_host("second").await;
+    assert_eq!(pool.bound().await, [1]);
+
+    pool.delete(0).await;
+    assert_eq!(pool.bound().await, [1, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_of_a_run_that_stops_anyway_goes_to_the_oldest_work() {
+    let stopping = Job {
+        left: Some("usable".to_owned()),
+        pool: Some("nowhere".to_owned()),
+        ..job(CAPACITY, 1)
+    };
+    let pool = pool_with_queues(&[stopping], Duration::MAX).await;
+    submit(&pool, 1, patient(CAPACITY)).await;
+    submit(&pool, 2, urgent("default", CAPACITY, 1)).await;
+
+    pool.delete(0).await;
+    assert_eq!(pool.bound().await, [1]);
+}

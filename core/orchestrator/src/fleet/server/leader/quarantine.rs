@@ -1,7 +1,7 @@
 //! The loop that passes the decisions of [`Trials`] to the scheduler, and stores them for clients
 //! and for the next leader.
 
-use super::{Mirrors, trials::Trials};
+use super::{Mirrors, Restraints, trials::Trials};
 use crate::{
     Mirror, Record,
     fleet::{
@@ -10,10 +10,10 @@ use crate::{
         status::Entry,
         work::Spec,
     },
-    scheduling::Restraint,
+    scheduling::{Changes, Restraint},
 };
 use async_trait::async_trait;
-use futures::{StreamExt, future::ready};
+use futures::{StreamExt, future::ready, stream};
 use luthier_core::{Cache, ControlLoop, Ctx, Delta, Leadership, MemoryCache, Next, Sources};
 use luthier_env::{Env, lock};
 use luthier_store::{Error, Result};
@@ -29,8 +29,8 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(super) struct Quarantine<W> {
     env: Env,
-    is_enabled: bool,
-    work: Mirror<Entry<W>>,
+    /// It is `None` if the quarantine is turned off.
+    inbox: Option<Arc<Mutex<Inbox<W>>>>,
     hosts: Mirror<Offer>,
     agents: Mirror<Registration>,
     records: Mirror<Probation>,
@@ -40,25 +40,55 @@ pub(super) struct Quarantine<W> {
     restraints: Arc<MemoryCache<String, Restraint>>,
 }
 
+/// The changes of work that the trials have yet to see.
+struct Inbox<W> {
+    changes: Changes<Delta<Record<Entry<W>>>>,
+    /// Whether an earlier one has led to a decision for which no reconcile is triggered yet.
+    has_decided: bool,
+}
+
 impl<W: Spec> Quarantine<W> {
     /// Creates the loop. Unless it `is_enabled`, it only deletes the records of earlier leaders.
     pub(super) fn new(
         env: &Env,
         mirrors: &Mirrors<W>,
         term: &Leadership,
-        restraints: Arc<MemoryCache<String, Restraint>>,
         is_enabled: bool,
     ) -> Self {
+        let inbox = is_enabled.then(|| Inbox {
+            changes: Changes::new(mirrors.work.subscribe()),
+            has_decided: false,
+        });
         Self {
             env: env.clone(),
-            is_enabled,
-            work: mirrors.work.clone(),
+            inbox: inbox.map(|it| Arc::new(Mutex::new(it))),
             hosts: mirrors.hosts.clone(),
             agents: mirrors.agents.clone(),
             records: mirrors.probations.fenced(term),
             stored: Arc::default(),
             trials: Arc::default(),
-            restraints,
+            restraints: Arc::new(MemoryCache::synced()),
+        }
+    }
+
+    /// Returns the restraints for the scheduler. Each poll first observes all changes of work, so
+    /// that work whose failure closes an agent cannot be bound there again before that is known.
+    pub(super) fn restraints(&self) -> Restraints {
+        let this = self.clone();
+        let mut changes = self.restraints.subscribe();
+        let current = stream::poll_fn(move |cx| {
+            this.catch_up();
+            changes.poll_next_unpin(cx)
+        });
+        current.boxed()
+    }
+
+    fn catch_up(&self) {
+        if let Some(inbox) = &self.inbox {
+            let mut inbox = lock(inbox);
+            while let Some(delta) = inbox.changes.pop() {
+                inbox.has_decided |= self.observe(&delta);
+            }
         }
     }
 
@@ -99,7 +129,7 @@ impl<W: Spec> Quarantine<W> {
             trials.release(&agent);
         }
         for record in self.records.list() {
-            if stored.insert(record.name().to_owned()) && self.is_enabled {
+            if stored.insert(record.name().to_owned()) && self.inbox.is_some() {
                 trials.restrain(self.env.now(), record.name(), record.failed_trials);
             }
         }
@@ -150,9 +180,9 @@ impl<W: Spec> ControlLoop for Quarantine<W> {
 
     fn sources(&self, sources: &mut Sources<()>) {
         sources.watch(&self.records, |_| vec![()]);
-        if !self.is_enabled {
+        let Some(inbox) = self.inbox.clone() else {
             return;
-        }
+        };
 
         let this = self.clone();
         sources.watch(&self.hosts, move |host: &Record<Offer>| {
@@ -165,9 +195,11 @@ impl<W: Spec> ControlLoop for Quarantine<W> {
 
         // An agent that fails runs at once must be closed without waiting for a reconcile.
         let this = self.clone();
-        let changes = self.work.subscribe();
-        let decisions = changes.filter(move |delta| ready(this.observe(delta)));
-        sources.stream(decisions.map(|_| vec![()]));
+        let arrivals = stream::iter([vec![()]]).chain(lock(&inbox).changes.triggers());
+        sources.stream(arrivals.filter(move |_| {
+            this.catch_up();
+            ready(std::mem::take(&mut lock(&inbox).has_decided))
+        }));
 
         let this = self.clone();
         sources.watch(&self.agents, move |agent: &Record<Registration>| {
