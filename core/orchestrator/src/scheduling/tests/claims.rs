@@ -38,7 +38,7 @@ async fn assert_rests(pool: &Pool, pool_name: &str, capacity: i64) {
     pool.add_host("useless", pool_name, capacity).await;
     pool.env.sleep(Duration::from_secs(400)).await;
     let attempts = pool.attempts.load(Relaxed);
-    assert!(attempts < 100, "{attempts}");
+    assert!(attempts < 50, "{attempts}");
 }
 
 #[tokio::test(start_paused = true)]
