@@ -88,8 +88,6 @@ struct Waiting {
     shape: Option<u64>,
     /// Whether its last attempt has claimed the room of victims.
     has_claim: bool,
-    /// Whether any run was stopped for its sake.
-    has_victims: bool,
     /// Whether its last refusal has put it in the pool of its priority, instead of its own line.
     is_pooled: bool,
     /// The last refusal, if it was then at the front of its line. It has bits for every host.
@@ -230,13 +228,12 @@ impl Backlog {
             extras,
             shape: None,
             has_claim: false,
-            has_victims: false,
             is_pooled: false,
             rejection: None,
             backoff: Duration::ZERO,
             due: MonotonicTime::default(),
         };
-        self.ready.insert(&waiting);
+        self.ready.insert(waiting.queue, waiting.rank());
         self.all.insert(waiting.pod.uid.clone(), waiting);
     }
 
@@ -245,7 +242,7 @@ impl Backlog {
             return;
         };
         self.queues.unblock(waiting.queue, uid);
-        if self.ready.contains(waiting) {
+        if self.ready.contains(waiting.queue, &waiting.rank()) {
             self.wake_next(uid);
         }
         self.withdraw(uid);
@@ -351,14 +348,6 @@ impl Backlog {
         is_new
     }
 
-    /// Records that runs are stopped for the workload that is in an attempt.
-    pub(super) fn preempted_for(&mut self, uid: &PodUid) {
-        self.withdraw(uid);
-        if let Some(waiting) = self.all.get_mut(uid) {
-            waiting.has_victims = true;
-        }
-    }
-
     /// Parks a workload that no event can help, outside the lines.
     pub(super) fn shelve(&mut self, now: MonotonicTime, uid: &PodUid) {
         self.withdraw(uid);
@@ -371,7 +360,7 @@ impl Backlog {
     /// Makes a workload ready again without an attempt.
     pub(super) fn defer(&mut self, uid: &PodUid) {
         if let Some(waiting) = self.all.get(uid) {
-            self.ready.insert(waiting);
+            self.ready.insert(waiting.queue, waiting.rank());
         }
     }
 
@@ -391,7 +380,7 @@ impl Backlog {
         };
         let timer = (waiting.due, uid.clone());
         if self.resting.remove(&timer) || self.backing_off.remove(&timer) {
-            self.ready.insert(waiting);
+            self.ready.insert(waiting.queue, waiting.rank());
         }
     }
 
@@ -496,7 +485,7 @@ impl Backlog {
         let is_last = next.is_none() && line.lanes().len() == 1;
         if line.is_uniform()
             || is_last
-            || next.is_some_and(|(.., next)| self.ready.contains(&self.all[next]))
+            || next.is_some_and(|it| self.ready.contains(waiting.queue, it))
         {
             return None;
         }
@@ -550,7 +539,7 @@ impl Backlog {
         let timer = (waiting.due, uid.clone());
         self.resting.remove(&timer);
         self.backing_off.remove(&timer);
-        self.ready.remove(waiting);
+        self.ready.remove(waiting.queue, &rank);
     }
 }
 

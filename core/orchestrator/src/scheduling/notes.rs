@@ -2,7 +2,7 @@
 
 use super::overtaking::Timers;
 use luthier_env::MonotonicTime;
-use luthier_sched::LabelMap;
+use luthier_sched::{LabelMap, PodUid};
 use luthier_store::{Delete, KeyRange, KeyValue, Put, RangeRequest, Result, Store, Txn};
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeMap, time::Duration};
@@ -11,6 +11,8 @@ const PREFIX: &str = "fleet/scheduler/";
 const TIMERS: &str = "fleet/scheduler/timers";
 /// The prefix of the labels of each host that is live or has runs.
 const LABELS: &str = "fleet/scheduler/labels/";
+/// The prefix of the host of each preemptor for which runs were stopped.
+const CLAIMS: &str = "fleet/scheduler/claims/";
 /// The number of keys in one request. The labels of a host can have 32 KiB.
 const MAX_REQUEST_KEYS: usize = 32;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -20,6 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct Notes {
     pub(super) timers: Timers,
     pub(super) labels: BTreeMap<String, LabelMap>,
+    pub(super) claims: BTreeMap<PodUid, String>,
 }
 
 impl Notes {
@@ -38,6 +41,8 @@ impl Notes {
                     let labels: BTreeMap<String, String> = decode(kv);
                     let labels = LabelMap::from_iter(labels);
                     notes.labels.insert(host.to_owned(), labels);
+                } else if let Some(name) = key.strip_prefix(CLAIMS) {
+                    notes.claims.insert(PodUid(name.into()), decode(kv));
                 } else if key == TIMERS {
                     notes.timers = decode(kv);
                 }
@@ -76,6 +81,11 @@ impl Unsaved {
             serde_json::json!(BTreeMap::from_iter(pairs)).to_string()
         });
         self.values.insert(format!("{LABELS}{host}"), value);
+    }
+
+    pub(super) fn set_claim(&mut self, workload: &str, host: Option<&str>) {
+        let value = host.map(|host| serde_json::json!(host).to_string());
+        self.values.insert(format!("{CLAIMS}{workload}"), value);
     }
 
     pub(super) fn next_due(&self) -> Option<MonotonicTime> {

@@ -115,10 +115,10 @@ impl Overtaking {
         Some(&self.timers.reservation.as_ref()?.host)
     }
 
-    /// Returns whether the running timer is that of this workload, perhaps from an earlier leader.
-    pub(super) fn is_holder(&self, (name, created): (&str, Revision)) -> bool {
-        let reservation = self.timers.reservation.as_ref();
-        reservation.is_some_and(|it| it.holder.name == name && it.holder.created == created.0)
+    /// Returns the name of the workload whose timer is running, and the revision that created it.
+    pub(super) fn holder(&self) -> Option<(&str, Revision)> {
+        let holder = &self.timers.reservation.as_ref()?.holder;
+        Some((&holder.name, Revision(holder.created)))
     }
 
     /// Records a reservation. One that takes over from another gets only the time that is left, or

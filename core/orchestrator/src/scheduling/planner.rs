@@ -4,6 +4,7 @@ mod claims;
 mod decisions;
 mod gangs;
 mod labels;
+mod preemption;
 mod reservations;
 mod resizes;
 mod restraints;
@@ -46,12 +47,15 @@ pub(super) struct Planner<W> {
     backlog: Backlog,
     /// The workloads that take or need room. A pod's UID is the name of its record.
     known: HashMap<PodUid, Known<W>>,
-    /// The preemptors whose victims are stopping. A new leader finds the same victims again.
     claims: Claims,
     gangs: Gangs,
     reserved: Option<Reserved>,
     /// The number of reservations that were made.
     reservations: u64,
+    /// Whether the reservation has lost its room, though not its turn.
+    is_renewal_due: bool,
+    /// Whether the claims of the last leader have yet to be taken over.
+    is_resuming: bool,
     restraints: Restraints,
     labels: Labels,
     /// The workloads that are bound to a missing host, each with the time to unbind it.
@@ -123,6 +127,8 @@ impl<W: Workload> Planner<W> {
             gangs: Gangs::default(),
             reserved: None,
             reservations: 0,
+            is_renewal_due: false,
+            is_resuming: false,
             restraints: Restraints::default(),
             labels: Labels::default(),
             orphans: BTreeMap::new(),
@@ -143,12 +149,22 @@ impl<W: Workload> Planner<W> {
         self.overtaking.resume(now, notes.timers);
         self.rooms.set_lasting(self.overtaking.lasting());
         self.labels = Labels::resume(notes.labels);
+        self.claims = Claims::resume(notes.claims);
+        self.is_renewal_due = true;
+        self.is_resuming = true;
     }
 
     /// Does what needs all changes to be applied, and all writes to be settled.
     pub(super) fn caught_up(&mut self, now: MonotonicTime) {
         self.labels.prune(&self.rooms.cluster, &mut self.unsaved);
         self.tick(now);
+        if std::mem::take(&mut self.is_resuming) {
+            self.resume_claims();
+        }
+        self.claims.note(&mut self.unsaved);
+        if std::mem::take(&mut self.is_renewal_due) {
+            self.renew_reservation(now);
+        }
     }
 
     pub(super) fn host_changed<H: Host>(&mut self, now: MonotonicTime, delta: Delta<Record<H>>) {
@@ -200,17 +216,25 @@ impl<W: Workload> Planner<W> {
             }
             _ => return,
         };
-        self.forget_promises(record.name());
+        self.review_promises(record.name());
         self.notify(&event, record.name());
     }
 
-    /// Ends the reservation and the claims on a host that has changed.
-    fn forget_promises(&mut self, host: &str) {
+    /// Makes the reservation and the preemptors of a host that has changed choose again.
+    fn review_promises(&mut self, host: &str) {
         if self.reserved.as_ref().is_some_and(|it| it.is_on(host)) {
-            self.end_reservation();
+            self.interrupt_reservation();
         }
         self.reopen_claims(host);
-        self.claims.remove_host(host);
+        self.claims.stop_awaiting(host);
+    }
+
+    /// Returns the pod of a workload that has no host, and is tried for one.
+    fn seeker(&self, uid: &PodUid) -> Option<Arc<PodInfo>> {
+        let pod = self.backlog.get(uid).filter(|pod| pod.gates.is_empty())?;
+        let known = self.known.get(uid)?;
+        let lacks_members = known.gang.is_some() && self.backlog.gang(uid).is_empty();
+        (known.record.host().is_none() && !lacks_members).then(|| pod.clone())
     }
 
     /// Returns whether the workload waits for a host, or is bound to a missing one.
@@ -243,7 +267,7 @@ impl<W: Workload> Planner<W> {
         if earlier_writes == 0 {
             self.written.clear();
         }
-        self.claims.last_wait = None;
+        self.claims.last_waits.clear();
         let mut next = Some(self.pop(now)?);
         while let Some(pod) = next {
             if self.written.contains(&pod.uid) {
@@ -251,11 +275,9 @@ impl<W: Workload> Planner<W> {
                 break;
             }
             let former_writes = plan.writes.len();
+            self.show_claims_to(&pod);
             // Its own claim must not stand in its way.
             let claimed = self.vacate(&Use::Claimed.uid(&pod.uid));
-            if claimed.is_some() {
-                self.claims.last_wait = None;
-            }
             let holder = self.holder().cloned();
             self.show_reservation_to(&pod);
             let result = guarded("the scheduler", || self.decide(now, &pod, &mut plan));
@@ -271,7 +293,7 @@ impl<W: Workload> Planner<W> {
                 self.written.insert(pod.uid.clone());
             }
             if let Some((host, old)) = claimed
-                && self.rooms.get(&old.pod.uid).map(|new| new.node) != Some(old.node)
+                && !self.is_retaken(&old)
             {
                 // This may wake workloads that have a write in this plan.
                 self.notify(&Event::PodRemoved(old.pod), &host);
@@ -375,15 +397,12 @@ impl<W: Workload> Planner<W> {
         Some((host, self.rooms.free(uid)?))
     }
 
-    /// Makes the preemptors of `host` compete again, so that its room goes by rank.
-    fn reopen_claims(&mut self, host: &str) {
-        for uid in self.claims.on(host) {
-            if let Some(room) = self.rooms.free(&Use::Claimed.uid(uid)) {
-                self.backlog.wake(uid);
-                self.backlog
-                    .event(&Event::PodRemoved(room.pod), host, &*self.rooms.scheduler);
-            }
-        }
+    /// Returns whether the owner of a `claim` has that room again after its attempt.
+    fn is_retaken(&self, claim: &Room) -> bool {
+        let had_host = self.known[&claim.owner].record.host().is_some();
+        let bound = self.rooms.get(&claim.owner).filter(|_| !had_host);
+        let new = self.rooms.get(&claim.pod.uid).or(bound);
+        new.is_some_and(|new| new.node == claim.node && new.pod.requests == claim.pod.requests)
     }
 
     fn notify(&mut self, event: &Event, host: &str) {

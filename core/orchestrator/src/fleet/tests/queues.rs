@@ -1,6 +1,7 @@
 //! The weights and the limits of queues.
 
 use super::{terms::*, *};
+use luthier_store::{KeyRange, RangeRequest, Store};
 
 fn queued(queue: &str, cores: i64) -> Unit {
     Unit {
@@ -139,6 +140,58 @@ fn next_leader_keeps_a_reservation_beside_younger_urgent_work_of_another_queue()
         y.server = configure(server).start().await.unwrap();
         y.sleep(20).await;
         assert_eq!(y.running().await, ["service"]);
+    });
+}
+
+#[test]
+fn next_leader_keeps_a_reservation_from_overdue_work_whose_queue_has_the_turn() {
+    let configure = |server| with_queues(server).with_overtaking_limit(Duration::ZERO);
+    yard_with(configure, async move |mut y| {
+        y.agent("a", 4).await;
+        y.run("service", &queued("heavy", 1)).await;
+        y.create("large", &queued("heavy", 4)).await;
+        y.expect_message("large", "reserved").await;
+        y.create("rival", &queued("light", 4)).await;
+        y.create("small", &queued("light", 1)).await;
+        y.sleep(10).await;
+
+        let server = Server::builder(&y.machines.boot("server"), FIRST);
+        y.server = configure(server).start().await.unwrap();
+        y.sleep(20).await;
+        y.client.delete("service").await.unwrap();
+        y.sleep(10).await;
+        assert_eq!(y.running().await, ["large"]);
+    });
+}
+
+#[test]
+fn next_leader_keeps_the_room_of_victims_for_their_preemptor() {
+    let urgent = |queue, cores| Unit {
+        priority: 1,
+        ..queued(queue, cores)
+    };
+    yard_with(with_queues, async move |mut y| {
+        // The service gives the rival's queue the turn.
+        y.agent("b", 1).await;
+        y.run("service", &urgent("heavy", 1)).await;
+        y.agent("a", 4).await;
+        y.run("victim", &queued("light", 2)).await;
+        y.ground().hanging.insert("a".to_owned());
+        y.create("preemptor", &urgent("heavy", 4)).await;
+        y.expect_message("preemptor", "to stop on a").await;
+        y.create("rival", &urgent("capped", 2)).await;
+        y.sleep(1).await;
+
+        let server = Server::builder(&y.machines.boot("server"), FIRST);
+        y.server = with_queues(server).start().await.unwrap();
+        y.sleep(20).await;
+        assert_eq!(y.get("rival").await.agent, None);
+
+        y.client.delete("preemptor").await.unwrap();
+        y.sleep(5).await;
+        assert_eq!(y.get("rival").await.agent.as_deref(), Some("a"));
+        let notes = RangeRequest::new(KeyRange::prefix("fleet/scheduler/claims/"));
+        assert!(y.server.store().range(notes).await.unwrap().kvs.is_empty());
     });
 }
 

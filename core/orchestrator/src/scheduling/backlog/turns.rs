@@ -1,57 +1,43 @@
 //! The order in which the queues of a backlog get their turns, and their limits.
 
 use super::{
-    Backlog, Waiting,
+    Backlog,
     line::{Lane, Line},
 };
 use crate::scheduling::queues::{Obstacle, QueueId, Queues, Rank};
 use luthier_sched::PodUid;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The workloads that are due for an attempt, by queue and by whether they have victims. No set is
-/// empty.
+/// The workloads that are due for an attempt, by queue. No set is empty.
 #[derive(Default)]
-pub(super) struct Ready(BTreeMap<(QueueId, bool), BTreeSet<Rank>>);
+pub(super) struct Ready(BTreeMap<QueueId, BTreeSet<Rank>>);
 
 impl Ready {
-    pub(super) fn insert(&mut self, waiting: &Waiting) {
-        self.0
-            .entry(key(waiting))
-            .or_default()
-            .insert(waiting.rank());
+    pub(super) fn insert(&mut self, queue: QueueId, rank: Rank) {
+        self.0.entry(queue).or_default().insert(rank);
     }
 
-    pub(super) fn remove(&mut self, waiting: &Waiting) {
-        if let Some(ranks) = self.0.get_mut(&key(waiting))
-            && ranks.remove(&waiting.rank())
+    pub(super) fn remove(&mut self, queue: QueueId, rank: &Rank) {
+        if let Some(ranks) = self.0.get_mut(&queue)
+            && ranks.remove(rank)
             && ranks.is_empty()
         {
-            self.0.remove(&key(waiting));
+            self.0.remove(&queue);
         }
     }
 
-    pub(super) fn contains(&self, waiting: &Waiting) -> bool {
-        let ranks = self.0.get(&key(waiting));
-        ranks.is_some_and(|ranks| ranks.contains(&waiting.rank()))
+    pub(super) fn contains(&self, queue: QueueId, rank: &Rank) -> bool {
+        self.0.get(&queue).is_some_and(|ranks| ranks.contains(rank))
     }
 
-    /// Returns the next workload. Those with victims go first within their priority, so that they
-    /// have their claims again before other work sees that room.
     pub(super) fn first(&self, queues: &Queues) -> Option<&Rank> {
         let firsts = self
             .0
             .iter()
-            .filter_map(|(key, ranks)| Some((*key, ranks.first()?)));
-        let first = firsts.min_by_key(|((queue, has_victims), rank)| {
-            let (priority, share, rank) = queues.order(*queue, rank);
-            (priority, !has_victims, share, rank)
-        });
+            .filter_map(|(queue, ranks)| Some((*queue, ranks.first()?)));
+        let first = firsts.min_by_key(|(queue, rank)| queues.order(*queue, rank));
         first.map(|(_, rank)| rank)
     }
-}
-
-fn key(waiting: &Waiting) -> (QueueId, bool) {
-    (waiting.queue, waiting.has_victims)
 }
 
 impl Backlog {

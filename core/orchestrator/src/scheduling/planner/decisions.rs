@@ -1,6 +1,6 @@
 //! Turns the scheduler's decision about one workload into reserved room and writes.
 
-use super::{Known, Plan, Planner, Write, claims::Claim, gangs::INCOMPLETE, with_host};
+use super::{Known, Plan, Planner, Write, gangs::INCOMPLETE, with_host};
 use crate::{
     Record, Workload,
     scheduling::{
@@ -17,10 +17,6 @@ use luthier_sched::{
     plugins::NodeUnschedulable,
 };
 use std::sync::Arc;
-
-/// The victims of one write, which must fit a transaction of etcd: 128 operations and 1.5 MiB.
-const MAX_VICTIMS: usize = 120;
-const MAX_VICTIM_BYTES: usize = 1 << 20;
 
 /// A valid decision of the scheduler.
 pub(super) enum Choice {
@@ -50,7 +46,6 @@ impl<W: Workload> Planner<W> {
         }
 
         let claim = self.claims.remove(&pod.uid);
-        let had_claim = claim.is_some();
         let known = &self.known[&pod.uid];
         let members = self.backlog.gang(&pod.uid).to_vec();
         if known.gang.is_some() && members.is_empty() {
@@ -76,22 +71,14 @@ impl<W: Workload> Planner<W> {
             return self.decide_gang(now, &members, plan);
         }
 
-        // It gets no further victims while earlier ones are stopping.
-        let claim = claim.filter(|claim| {
-            let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));
-            rooms.any(|room| room.pod.priority < pod.priority)
-        });
-        let is_moving = self.known[&pod.uid].record.host().is_some();
-        let mut choice = match claim.as_ref().and_then(|it| self.repeat_wait(pod, it)) {
-            Some(choice) => choice,
-            None => self.choose_with_care(pod, None)?,
-        };
-        if claim.is_none() {
-            choice = self.disregard_lower_claims(pod, choice)?;
-        }
+        let is_moving = known.record.host().is_some();
+        let is_awaiting = claim
+            .as_ref()
+            .is_some_and(|it| self.awaits_victims(pod, it));
+        let choice = self.choose_with_claim(pod, claim.as_ref())?;
         let has_found_room = match choice {
             Choice::Bind(_) => true,
-            Choice::Preempt(..) => claim.is_none(),
+            Choice::Preempt(..) => !is_awaiting,
             Choice::Wait(_) => false,
         };
         if has_found_room {
@@ -108,66 +95,25 @@ impl<W: Workload> Planner<W> {
             }
             Choice::Preempt(host, victims, why) => {
                 self.placed(&pod.uid);
-                if claim.is_none() && self.has_run(&victims) {
-                    self.backlog.preempted_for(&pod.uid);
-                }
                 let cluster = &self.rooms.cluster;
                 self.backlog.refused(now, &pod.uid, &why, true, cluster);
                 plan.refused.push(pod.uid.0.to_string());
-                // A new claim may take the room of others.
-                self.claims.last_wait = claim.is_some().then(|| (pod.clone(), why));
-                plan.writes.extend(self.claim(pod, claim, host, &victims)?);
-                if !has_found_room {
-                    self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
+                match claim {
+                    Some(claim) if is_awaiting => {
+                        let wait = (pod.uid.clone(), why);
+                        self.claims.last_waits.insert(claim.host.clone(), wait);
+                        plan.writes.extend(self.keep_claim(pod, claim)?);
+                        self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
+                    }
+                    former => {
+                        let write = self.claim(pod, former.as_ref(), host, &victims)?;
+                        plan.writes.extend(write);
+                    }
                 }
             }
-            Choice::Wait(why) => self.refuse(now, pod, why, had_claim, plan),
+            Choice::Wait(why) => self.refuse(now, pod, why, claim.is_some(), plan),
         }
         Ok(())
-    }
-
-    /// Lets `pod` keep its `claim` without asking the scheduler, if a like preemptor has just had to.
-    /// Each victim that stops makes all preemptors of its host compete, and few of them can win. A
-    /// claim that has become hopeless thus lasts until one of its victims has stopped.
-    fn repeat_wait(&self, pod: &PodInfo, claim: &Claim) -> Option<Choice> {
-        let (earlier, why) = self.claims.last_wait.as_ref()?;
-        let is_hopeless = self.backlog.is_no_easier(&pod.uid, &earlier.uid);
-        is_hopeless.then(|| Choice::Preempt(claim.host.clone(), vec![], why.clone()))
-    }
-
-    /// Asks again without the claims of lower priorities, if `choice` would stop a run. A scheduler
-    /// weighs a claim like a run, although it costs nothing to take.
-    fn disregard_lower_claims(
-        &mut self,
-        pod: &Arc<PodInfo>,
-        choice: Choice,
-    ) -> Result<Choice, Fault> {
-        if !matches!(&choice, Choice::Preempt(_, victims, _) if self.has_run(victims)) {
-            return Ok(choice);
-        }
-        let mut unclaimed = None;
-        let lower = self.claims.below(pod.priority);
-        for room in lower.filter_map(|uid| self.rooms.get(&Use::Claimed.uid(uid))) {
-            let unclaimed = unclaimed.get_or_insert_with(|| self.rooms.cluster.fork());
-            unclaimed.remove_pod(&room.pod.uid, room.node);
-        }
-        if unclaimed.is_none() {
-            return Ok(choice);
-        }
-
-        let cheaper = self.choose_with_care(pod, unclaimed.as_ref())?;
-        let (Choice::Bind(host) | Choice::Preempt(host, ..)) = &cheaper else {
-            return Ok(choice);
-        };
-        self.claims.last_wait = None;
-        self.reopen_claims(host);
-        Ok(cheaper)
-    }
-
-    /// Returns whether any of `victims` is a run that is not stopping yet.
-    fn has_run(&self, victims: &[PodUid]) -> bool {
-        let mut rooms = victims.iter().filter_map(|uid| self.rooms.get(uid));
-        rooms.any(|room| room.usage == Use::Bound)
     }
 
     /// Parks a workload or a gang that fits nowhere. Its message `is_stale` if it had a claim.
@@ -320,82 +266,6 @@ impl<W: Workload> Planner<W> {
         })
     }
 
-    /// Keeps room for `pod` while its victims stop, as a nomination does in kube-scheduler. Returns
-    /// the write that unbinds them.
-    fn claim(
-        &mut self,
-        pod: &Arc<PodInfo>,
-        former: Option<Claim>,
-        host: String,
-        victims: &[PodUid],
-    ) -> Result<Option<Write<W>>, Fault> {
-        let (mut claim, victims) = match former {
-            Some(claim) => (claim, &[][..]),
-            None => (
-                Claim {
-                    host,
-                    priority: pod.priority,
-                    awaited: vec![],
-                    yields_to: self.shown_reservation(),
-                },
-                victims,
-            ),
-        };
-
-        let mut unbound = vec![];
-        let mut may_fit_now = false;
-        let mut bytes = 0;
-        for victim in victims {
-            // The rest follow once these have stopped.
-            if unbound.len() >= MAX_VICTIMS || bytes >= MAX_VICTIM_BYTES {
-                break;
-            }
-            let Some(room) = self.rooms.get(victim) else {
-                continue;
-            };
-            let owner = room.owner.clone();
-            claim
-                .awaited
-                .push(Use::Stopping(claim.host.clone()).uid(&owner));
-            match room.usage {
-                Use::Bound => {
-                    let record = &self.known[&owner].record;
-                    bytes += record.kv.value.len();
-                    unbound.push(with_host(record, None));
-                }
-                Use::Stopping(_) | Use::Reserved => {}
-                Use::Claimed => {
-                    self.rooms.free(victim);
-                    self.claims.remove(&owner);
-                    self.backlog.wake(&owner);
-                    may_fit_now = true;
-                }
-            }
-        }
-
-        let host = claim.host.clone();
-        self.rooms.reserve(pod, Use::Claimed, &host)?;
-        // An update may have changed it since the victims were chosen.
-        claim.priority = pod.priority;
-        self.claims.insert(pod.uid.clone(), claim);
-
-        let reason = format!("waiting for other work to stop on {host}");
-        if unbound.is_empty() && may_fit_now {
-            self.backlog.wake(&pod.uid);
-            return Ok(None);
-        }
-        if unbound.is_empty() {
-            return Ok(self.explain(&pod.uid, &[reason]));
-        }
-        unbound.insert(0, with_reason(&self.known[&pod.uid].record, &reason));
-        let created = self.hosts[&host];
-        Ok(Some(Write {
-            updates: unbound,
-            host: Some((host, created)),
-            reserved: vec![],
-        }))
-    }
-
     /// [Explains](Self::explain) the wait of a workload, or of each member of the gang that it leads.
     pub(super) fn explain_all(&self, uid: &PodUid, reasons: &[String]) -> Vec<Write<W>> {
         let others = self.backlog.gang(uid).iter().skip(1).map(|pod| &pod.uid);
@@ -435,7 +305,10 @@ pub(super) fn refuse_extender(
     Fault::NeedsExtender
 }
 
-fn with_reason<W: Workload>(record: &Arc<Record<W>>, reason: &str) -> (Arc<Record<W>>, W) {
+pub(super) fn with_reason<W: Workload>(
+    record: &Arc<Record<W>>,
+    reason: &str,
+) -> (Arc<Record<W>>, W) {
     let mut value = record.value().clone();
     value.set_unschedulable(reason);
     (record.clone(), value)

@@ -1,11 +1,13 @@
 //! Keeps room on one host for the first overdue workload that could get it there.
 //!
-//! A gang reserves on as many hosts as it needs. The reservation is a pod in the snapshot for each, which only the workloads behind its holder see. They
-//! can still use whatever the holder does not need. The module `overtaking` has the timers.
+//! A gang reserves on as many hosts as it needs. The reservation is a pod in the snapshot for each,
+//! which only the workloads behind its holder see. They can still use whatever the holder does not
+//! need. The module `overtaking` has the timers.
 
 use super::{Planner, decisions::Choice};
 use crate::{
     Workload,
+    panics::guarded,
     scheduling::{affinity::selects, rooms::Use},
 };
 use luthier_env::MonotonicTime;
@@ -112,11 +114,33 @@ impl<W: Workload> Planner<W> {
         match &self.reserved {
             Some(reserved) if reserved.holder == pod.uid => return Some(reserved.hosts()),
             Some(reserved) if !self.backlog.precedes(&pod.uid, &reserved.holder) => return None,
-            _ if self.overtaking.is_holder((&pod.uid.0, created)) => {}
             _ if !self.backlog.has_turn(&pod.uid, may_get_room) => return None,
             _ => {}
         }
+        self.reserve(now, pod, why)
+    }
 
+    /// Reserves room again for the workload whose timer is running, perhaps since an earlier term.
+    pub(super) fn renew_reservation(&mut self, now: MonotonicTime) {
+        let holder = self.overtaking.holder().and_then(|(name, created)| {
+            let pod = self.seeker(&PodUid(name.into()))?;
+            (self.known[&pod.uid].record.kv.created == created).then_some(pod)
+        });
+        if let Some(pod) = holder {
+            // The holder is due for an attempt, which reports a panic.
+            let why = Rejection::default();
+            let _ = guarded("the scheduler", || self.reserve(now, &pod, &why));
+        }
+    }
+
+    /// Gives the reservation to `pod` if any host could hold it. Returns the hosts.
+    fn reserve(
+        &mut self,
+        now: MonotonicTime,
+        pod: &Arc<PodInfo>,
+        why: &Rejection,
+    ) -> Option<String> {
+        let created = self.known[&pod.uid].record.kv.created;
         let mut members = self.backlog.gang(&pod.uid).to_vec();
         let hosts = self.find_hosts(now, pod, &members, why);
         self.known.get_mut(&pod.uid)?.has_no_prospect = hosts.is_none();
@@ -157,6 +181,12 @@ impl<W: Workload> Planner<W> {
         if self.holder() == Some(uid) {
             self.end_reservation();
         }
+    }
+
+    /// Frees the reserved room until its holder has chosen a host again, before the next plan.
+    pub(super) fn interrupt_reservation(&mut self) {
+        self.end_reservation();
+        self.is_renewal_due = true;
     }
 
     /// Frees the reserved room. Its timer keeps running, for the holder or the next.

@@ -37,6 +37,12 @@ impl Restraints {
         view
     }
 
+    /// Returns the hosts on which the next workload would be a trial.
+    pub(super) fn open_to_trials(&self) -> impl Iterator<Item = &str> {
+        let open = self.takes_trial.iter().filter(|(_, is_open)| **is_open);
+        open.map(|(host, _)| host.as_str())
+    }
+
     pub(super) fn host_gone(&mut self, host: &str) {
         self.closed.remove(host);
     }
@@ -52,7 +58,7 @@ impl<W: Workload> Planner<W> {
         let host = &restraint.host;
         let event = self.restrain(host, takes_trial);
         if takes_trial == Some(false) {
-            self.forget_promises(host);
+            self.review_promises(host);
         }
         if let Some(event) = event {
             self.notify(&event, host);

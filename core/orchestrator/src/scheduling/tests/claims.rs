@@ -1,6 +1,7 @@
 //! The room that is kept for a preemptor, beside other work and beside a reservation.
 
 use super::{rest::pool_with_queues, *};
+use luthier_store::Delete;
 
 fn urgent(queue: &str, cpu: i64, memory: i64) -> Job {
     Job {
@@ -206,4 +207,75 @@ async fn room_of_a_run_that_stops_anyway_goes_to_the_oldest_work() {
 
     pool.delete(0).await;
     assert_eq!(pool.bound().await, [1]);
+}
+
+/// Returns a pool in which job 4 waits for jobs 2 and 3 on `second`, and the larger job 5 for jobs 0
+/// and 1 on `usable`.
+async fn pool_with_two_preemptors() -> Pool {
+    let running = [
+        running_on("usable", 0, job(5_000, 1)),
+        running_on("usable", 0, job(5_000, 1)),
+        running_on("second", -1, job(2_500, 1)),
+        running_on("second", -1, job(2_500, 1)),
+    ];
+    let pool = pool_with_queues(&running, Duration::MAX).await;
+    pool.add_host("second", "jobs", 5_000).await;
+    submit(&pool, 4, urgent("default", 5_000, 1)).await;
+    submit(&pool, 5, urgent("default", CAPACITY, 1)).await;
+    assert!(pool.bound().await.is_empty());
+    pool
+}
+
+#[tokio::test(start_paused = true)]
+async fn claimed_room_is_kept_from_an_older_preemptor_of_another_host() {
+    let pool = pool_with_two_preemptors().await;
+    pool.delete(0).await;
+    assert!(pool.bound().await.is_empty());
+    pool.delete(1).await;
+    assert_eq!(pool.bound().await, [5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptors_keep_their_hosts_when_victims_stop_on_both_at_once() {
+    let pool = pool_with_two_preemptors().await;
+    for (victims, bound) in [(["0000", "0002"], &[][..]), (["0001", "0003"], &[4, 5])] {
+        let deletions = victims.iter().fold(Txn::new(), |txn, name| {
+            txn.then(Delete::new(KeyRange::one(pool.jobs.key(name))))
+        });
+        pool.jobs.store.txn(deletions).await.unwrap();
+        assert_eq!(pool.bound().await, bound);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_outlasts_a_change_of_its_host() {
+    let pool = pool_with_two_preemptors().await;
+    pool.delete(0).await;
+    let seen = pool.hosts.get("usable").unwrap();
+    let larger = Machine("jobs".to_owned(), CAPACITY + 1);
+    pool.hosts.update(&seen, &larger).await.unwrap();
+    assert!(pool.bound().await.is_empty());
+
+    pool.delete(1).await;
+    assert_eq!(pool.bound().await, [5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_leaves_a_trial_to_other_work() {
+    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
+    let restrain = |takes_trial| {
+        let host = "sick".to_owned();
+        pool.restraints
+            .put(host.clone(), Restraint { host, takes_trial });
+    };
+    restrain(false);
+    pool.bound().await;
+    pool.add_host("sick", "jobs", CAPACITY).await;
+    submit(&pool, 1, urgent("default", CAPACITY, 1)).await;
+
+    restrain(true);
+    assert_eq!(pool.bound().await, [0]);
+    pool.delete(0).await;
+    assert_eq!(pool.bound().await, [1]);
+    assert_eq!(pool.jobs.get("0001").unwrap().host(), Some("usable"));
 }
