@@ -11,7 +11,7 @@ const PREFIX: &str = "fleet/scheduler/";
 const TIMERS: &str = "fleet/scheduler/timers";
 /// The prefix of the labels of each host that is live or has runs.
 const LABELS: &str = "fleet/scheduler/labels/";
-/// The prefix of the host of each preemptor for which runs were stopped.
+/// The prefix of the host of each firm claim.
 const CLAIMS: &str = "fleet/scheduler/claims/";
 /// The number of keys in one request. The labels of a host can have 32 KiB.
 const MAX_REQUEST_KEYS: usize = 32;

@@ -213,6 +213,12 @@ impl Rooms {
         gap.is_some_and(|gap| missing_share(&pod.requests, &gap) == 0)
     }
 
+    /// Returns whether the room `uid` alone has all that `pod` requests.
+    pub(super) fn is_as_large(&self, uid: &PodUid, pod: &PodInfo) -> bool {
+        self.get(uid)
+            .is_some_and(|room| missing_share(&pod.requests, &room.pod.requests) == 0)
+    }
+
     /// Returns the largest share of a request of `pod` that `node` lacks now.
     pub(super) fn shortfall(&self, pod: &PodInfo, node: NodeId) -> i128 {
         let gap = self.gap(&pod.requests, node, &Resources::default());

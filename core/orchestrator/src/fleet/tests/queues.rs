@@ -158,9 +158,26 @@ fn next_leader_keeps_a_reservation_from_overdue_work_whose_queue_has_the_turn() 
         let server = Server::builder(&y.machines.boot("server"), FIRST);
         y.server = configure(server).start().await.unwrap();
         y.sleep(20).await;
-        y.client.delete("service").await.unwrap();
+        assert!(y.get("large").await.message.contains("reserved"));
+        assert!(!y.get("rival").await.message.contains("reserved"));
+    });
+}
+
+#[test]
+fn reserved_room_is_kept_from_a_queue_with_the_turn_while_the_last_run_stops() {
+    let configure = |server| with_queues(server).with_overtaking_limit(Duration::ZERO);
+    yard_with(configure, async |y| {
+        y.agent("b", 1).await;
+        y.run("service", &queued("heavy", 1)).await;
+        y.agent("a", 4).await;
+        y.run("last", &queued("heavy", 1)).await;
+        y.create("large", &queued("heavy", 4)).await;
+        y.expect_message("large", "reserved").await;
+        y.create("small", &queued("light", 1)).await;
+
+        y.client.delete("last").await.unwrap();
         y.sleep(10).await;
-        assert_eq!(y.running().await, ["large"]);
+        assert_eq!(y.running().await, ["large", "service"]);
     });
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Claims {
 pub(super) struct Claim {
     pub(super) host: String,
     pub(super) priority: i32,
-    /// Whether any run on its host was stopped for it.
+    /// Whether any run on its host was stopped for it, or it continues a reservation.
     pub(super) is_firm: bool,
     /// The UIDs of the rooms that must become free. Without any, it chooses its victims again.
     pub(super) awaited: Vec<PodUid>,

@@ -94,6 +94,10 @@ impl<W: Workload> Planner<W> {
                     .push(self.bind(pod, Use::Bound, host, &victims)?);
             }
             Choice::Preempt(host, victims, why) => {
+                // Work that fits in place of one run needs no reservation, and must not get that
+                // room out of its queue's turn.
+                let has_collected_room = self.holder() == Some(&pod.uid)
+                    && !victims.iter().any(|it| self.rooms.is_as_large(it, pod));
                 self.placed(&pod.uid);
                 let cluster = &self.rooms.cluster;
                 self.backlog.refused(now, &pod.uid, &why, true, cluster);
@@ -106,8 +110,10 @@ impl<W: Workload> Planner<W> {
                         self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
                     }
                     former => {
-                        let write = self.claim(pod, former.as_ref(), host, &victims)?;
-                        plan.writes.extend(write);
+                        let was_firm = former.is_some_and(|it| it.is_firm && it.host == host);
+                        let is_promised = was_firm || has_collected_room;
+                        plan.writes
+                            .extend(self.claim(pod, host, &victims, is_promised)?);
                     }
                 }
             }

@@ -1,9 +1,9 @@
 //! Keeps room for a preemptor while its victims stop, as a nomination does in kube-scheduler.
 //!
-//! A claim is a pod in the snapshot, and is *firm* if a run was stopped for it. When room is freed
-//! on its host, a firm claim gives way only to higher priorities, and any other competes again.
-//! A preemptor does not see the claims behind its own on its host, since those count room that
-//! their victims still take.
+//! A claim is a pod in the snapshot, and is *firm* if a run was stopped for it or it continues a
+//! reservation. When room is freed on its host, a firm claim gives way only to higher priorities,
+//! and any other competes again. A preemptor does not see the claims behind its own on its host,
+//! since those count room that their victims still take.
 
 use super::{
     Planner, Write,
@@ -171,14 +171,14 @@ impl<W: Workload> Planner<W> {
         rooms.any(|room| room.usage == Use::Bound)
     }
 
-    /// Gives `pod` a new claim in place of its `former` one. Returns the write that unbinds its
-    /// `victims`.
+    /// Gives `pod` a new claim, which is firm if it stops a run or its room `is_promised` already.
+    /// Returns the write that unbinds its `victims`.
     pub(super) fn claim(
         &mut self,
         pod: &Arc<PodInfo>,
-        former: Option<&Claim>,
         host: String,
         victims: &[PodUid],
+        is_promised: bool,
     ) -> Result<Option<Write<W>>, Fault> {
         // It may take the room of other claims.
         self.claims.last_waits.clear();
@@ -213,11 +213,10 @@ impl<W: Workload> Planner<W> {
             }
         }
 
-        let was_firm = former.is_some_and(|it| it.is_firm && it.host == host);
         let claim = Claim {
             host: host.clone(),
             priority: pod.priority,
-            is_firm: was_firm || !unbound.is_empty(),
+            is_firm: is_promised || !unbound.is_empty(),
             awaited,
             yields_to: self.shown_reservation(),
         };
