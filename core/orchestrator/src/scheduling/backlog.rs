@@ -60,7 +60,7 @@ pub(super) struct Backlog {
     pub(super) queues: Queues,
     all: HashMap<PodUid, Waiting>,
     ready: Ready,
-    /// The workload of each queue that was last refused only for lack of room.
+    /// The workload of each queue that was last refused only for lack of room, and has no claim.
     crowded_out: BTreeMap<QueueId, PodUid>,
     backing_off: BTreeSet<(MonotonicTime, PodUid)>,
     /// The workloads that wait for an event or a sweep.
@@ -303,6 +303,10 @@ impl Backlog {
         cluster: &Snapshot,
     ) -> bool {
         self.withdraw(uid);
+        if !has_claim && self.all.get(uid).is_some_and(|it| it.has_claim) {
+            // It leaves a line whose others may gain from the event that has woken it.
+            self.wake_next(uid);
+        }
         let Some(waiting) = self.all.get_mut(uid) else {
             return false;
         };
@@ -322,7 +326,7 @@ impl Backlog {
             Kind::Gang(_) => self.reach.widen(key),
             Kind::Resize(host) => self.reach.confine(key, host),
         }
-        if !self.queues.is_empty() && !why.resolvable_nodes().is_empty() {
+        if !has_claim && !self.queues.is_empty() && !why.resolvable_nodes().is_empty() {
             self.crowded_out.insert(waiting.queue, uid.clone());
         } else if self.crowded_out.get(&waiting.queue) == Some(uid) {
             self.crowded_out.remove(&waiting.queue);

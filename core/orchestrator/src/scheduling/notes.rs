@@ -4,14 +4,14 @@ use super::overtaking::Timers;
 use luthier_env::MonotonicTime;
 use luthier_sched::{LabelMap, PodUid};
 use luthier_store::{Delete, KeyRange, KeyValue, Put, RangeRequest, Result, Store, Txn};
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{collections::BTreeMap, time::Duration};
 
 const PREFIX: &str = "fleet/scheduler/";
 const TIMERS: &str = "fleet/scheduler/timers";
 /// The prefix of the labels of each host that is live or has runs.
 const LABELS: &str = "fleet/scheduler/labels/";
-/// The prefix of the host of each firm claim.
+/// The prefix of the firm claim of each preemptor.
 const CLAIMS: &str = "fleet/scheduler/claims/";
 /// The number of keys in one request. The labels of a host can have 32 KiB.
 const MAX_REQUEST_KEYS: usize = 32;
@@ -22,7 +22,21 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct Notes {
     pub(super) timers: Timers,
     pub(super) labels: BTreeMap<String, LabelMap>,
-    pub(super) claims: BTreeMap<PodUid, String>,
+    pub(super) claims: BTreeMap<PodUid, FirmClaim>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct FirmClaim {
+    pub(super) host: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) yields_to: Option<ReservedFor>,
+}
+
+/// The identity of a reservation, which a renewal keeps.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct ReservedFor {
+    pub(super) holder: String,
+    pub(super) hosts: Vec<String>,
 }
 
 impl Notes {
@@ -83,8 +97,8 @@ impl Unsaved {
         self.values.insert(format!("{LABELS}{host}"), value);
     }
 
-    pub(super) fn set_claim(&mut self, workload: &str, host: Option<&str>) {
-        let value = host.map(|host| serde_json::json!(host).to_string());
+    pub(super) fn set_claim(&mut self, workload: &str, claim: Option<&FirmClaim>) {
+        let value = claim.map(|claim| serde_json::json!(claim).to_string());
         self.values.insert(format!("{CLAIMS}{workload}"), value);
     }
 

@@ -50,9 +50,7 @@ pub(super) struct Planner<W> {
     claims: Claims,
     gangs: Gangs,
     reserved: Option<Reserved>,
-    /// The number of reservations that were made.
-    reservations: u64,
-    /// Whether the reservation has lost its room, though not its turn.
+    /// Whether a reservation has ended whose timer may still be running.
     is_renewal_due: bool,
     /// Whether the claims of the last leader have yet to be taken over.
     is_resuming: bool,
@@ -123,10 +121,9 @@ impl<W: Workload> Planner<W> {
             rooms: Rooms::new(scheduler),
             backlog: Backlog::default(),
             known: HashMap::default(),
-            claims: Claims::default(),
+            claims: Claims::new(BTreeMap::new()),
             gangs: Gangs::default(),
             reserved: None,
-            reservations: 0,
             is_renewal_due: false,
             is_resuming: false,
             restraints: Restraints::default(),
@@ -149,7 +146,7 @@ impl<W: Workload> Planner<W> {
         self.overtaking.resume(now, notes.timers);
         self.rooms.set_lasting(self.overtaking.lasting());
         self.labels = Labels::resume(notes.labels);
-        self.claims = Claims::resume(notes.claims);
+        self.claims = Claims::new(notes.claims);
         self.is_renewal_due = true;
         self.is_resuming = true;
     }
@@ -207,6 +204,8 @@ impl<W: Workload> Planner<W> {
                 self.hosts.remove(record.name());
                 self.labels.host_gone(record.name());
                 self.restraints.host_gone(record.name());
+                self.end_claims(record.name());
+                let cluster = &mut self.rooms.cluster;
                 let node = cluster.remove_node(record.name());
                 if self.supervisor.is_none() {
                     let pods = node.iter().flat_map(|node| cluster.pods(*node));
@@ -223,18 +222,20 @@ impl<W: Workload> Planner<W> {
     /// Makes the reservation and the preemptors of a host that has changed choose again.
     fn review_promises(&mut self, host: &str) {
         if self.reserved.as_ref().is_some_and(|it| it.is_on(host)) {
-            self.interrupt_reservation();
+            self.end_reservation();
         }
         self.reopen_claims(host);
-        self.claims.stop_awaiting(host);
     }
 
-    /// Returns the pod of a workload that has no host, and is tried for one.
-    fn seeker(&self, uid: &PodUid) -> Option<Arc<PodInfo>> {
-        let pod = self.backlog.get(uid).filter(|pod| pod.gates.is_empty())?;
+    /// Returns the pod of a workload that has no host, if nothing but room keeps it waiting.
+    fn admitted_seeker(&mut self, uid: &PodUid) -> Option<Arc<PodInfo>> {
+        self.count_charges();
+        let pod = self.backlog.get(uid)?.clone();
         let known = self.known.get(uid)?;
         let lacks_members = known.gang.is_some() && self.backlog.gang(uid).is_empty();
-        (known.record.host().is_none() && !lacks_members).then(|| pod.clone())
+        let is_held = lacks_members || !pod.gates.is_empty() || known.obstacle.is_some();
+        let is_seeking = known.record.host().is_none() && !is_held;
+        (is_seeking && self.backlog.admit(uid).is_none()).then_some(pod)
     }
 
     /// Returns whether the workload waits for a host, or is bound to a missing one.
@@ -328,6 +329,7 @@ impl<W: Workload> Planner<W> {
         for (pod, _, host) in &write.reserved {
             self.backlog.remove(&pod.uid);
             self.placed(&pod.uid);
+            self.wake_lower_claims(pod, host);
             self.notify(&Event::PodPlaced(pod.clone()), host);
         }
     }

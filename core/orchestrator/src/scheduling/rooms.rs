@@ -45,6 +45,8 @@ pub(super) struct Room {
     pub(super) node: NodeId,
     /// The revision at which it was taken.
     since: Revision,
+    /// Whether it is in the snapshot. It counts for its queue in either case.
+    is_shown: bool,
     /// The panic of the scheduler's `reserve`. The pod is in the snapshot nevertheless.
     fault: Option<Box<Panicked>>,
 }
@@ -121,24 +123,16 @@ impl Rooms {
             },
             None => Event::PodPlaced(pod.clone()),
         };
-        let node = self.cluster.slot(host);
-        let reserve = || self.scheduler.reserve(&pod, node, &mut self.cluster);
-        let fault = guarded("the scheduler", reserve).err().map(Box::new);
-        if let Some(cause) = &fault {
-            tracing::error!(workload = &*owner.0, host, %cause, "cannot reserve room");
-            if !self.cluster.pods(node).iter().any(|it| it.uid == pod.uid) {
-                self.cluster.place(&pod, node);
-            }
-        }
-        self.count(&pod, node, since, 1);
-        let room = Room {
+        let mut room = Room {
             owner,
             usage,
             pod,
-            node,
+            node: self.cluster.slot(host),
             since,
-            fault,
+            is_shown: false,
+            fault: None,
         };
+        self.show(&mut room);
         self.charge(&room, true);
         self.taken.insert(room.pod.uid.clone(), room);
         Some(event)
@@ -161,21 +155,30 @@ impl Rooms {
     }
 
     pub(super) fn free(&mut self, uid: &PodUid) -> Option<Room> {
-        let room = self.taken.remove(uid)?;
-        let release = || self.scheduler.release(uid, room.node, &mut self.cluster);
-        if let Err(cause) = guarded("the scheduler", release) {
-            tracing::error!(workload = &*room.owner.0, %cause, "cannot release room");
-            self.cluster.remove_pod(uid, room.node);
-        }
-        self.count(&room.pod, room.node, room.since, -1);
+        let mut room = self.taken.remove(uid)?;
+        self.hide(&mut room);
         self.charge(&room, false);
         Some(room)
+    }
+
+    /// Puts a room into the snapshot or takes it out. The host of a hidden room must stay there.
+    pub(super) fn set_shown(&mut self, uid: &PodUid, is_shown: bool) {
+        let Some((uid, mut room)) = self.taken.remove_entry(uid) else {
+            return;
+        };
+        if is_shown {
+            self.show(&mut room);
+        } else {
+            self.hide(&mut room);
+        }
+        self.taken.insert(uid, room);
     }
 
     pub(super) fn set_lasting(&mut self, revision: Revision) {
         self.lasting = Some(revision);
         self.lasting_loads.clear();
-        for room in self.taken.values().filter(|room| room.since <= revision) {
+        let shown = self.taken.values().filter(|room| room.is_shown);
+        for room in shown.filter(|room| room.since <= revision) {
             add_load(&mut self.lasting_loads, room.node, &room.pod, 1);
         }
     }
@@ -211,6 +214,12 @@ impl Rooms {
             self.gap(&pod.requests, room.node, &yielded)
         });
         gap.is_some_and(|gap| missing_share(&pod.requests, &gap) == 0)
+    }
+
+    /// Returns whether `node` would hold `pod` without the pods of lower priorities.
+    pub(super) fn holds_without_lower(&self, pod: &PodInfo, node: NodeId) -> bool {
+        self.gap_for(pod.priority, node)
+            .is_some_and(|gap| missing_share(&pod.requests, &gap) == 0)
     }
 
     /// Returns whether the room `uid` alone has all that `pod` requests.
@@ -288,6 +297,36 @@ impl Rooms {
             gap.others.insert(name.clone(), amount);
         }
         Some(gap)
+    }
+
+    fn show(&mut self, room: &mut Room) {
+        if std::mem::replace(&mut room.is_shown, true) {
+            return;
+        }
+        let (pod, node) = (&room.pod, room.node);
+        let reserve = || self.scheduler.reserve(pod, node, &mut self.cluster);
+        room.fault = guarded("the scheduler", reserve).err().map(Box::new);
+        if let Some(cause) = &room.fault {
+            let host = self.cluster.name(node);
+            tracing::error!(workload = &*room.owner.0, host, %cause, "cannot reserve room");
+            if !self.cluster.pods(node).iter().any(|it| it.uid == pod.uid) {
+                self.cluster.place(pod, node);
+            }
+        }
+        self.count(pod, node, room.since, 1);
+    }
+
+    fn hide(&mut self, room: &mut Room) {
+        if !std::mem::take(&mut room.is_shown) {
+            return;
+        }
+        let uid = &room.pod.uid;
+        let release = || self.scheduler.release(uid, room.node, &mut self.cluster);
+        if let Err(cause) = guarded("the scheduler", release) {
+            tracing::error!(workload = &*room.owner.0, %cause, "cannot release room");
+            self.cluster.remove_pod(uid, room.node);
+        }
+        self.count(&room.pod, room.node, room.since, -1);
     }
 
     fn charge(&mut self, room: &Room, is_taken: bool) {

@@ -4,6 +4,8 @@
 mod claims;
 mod crowds;
 #[cfg(feature = "fleet")]
+mod preemptors;
+#[cfg(feature = "fleet")]
 mod rest;
 
 use super::*;
@@ -184,6 +186,28 @@ impl Pool {
     async fn remove_host(&self, name: &str) {
         let host = self.hosts.get(name).unwrap();
         self.hosts.delete(&host).await.unwrap();
+    }
+
+    #[cfg(feature = "fleet")]
+    async fn resize_host(&self, name: &str, capacity: i64) {
+        let seen = self.hosts.get(name).unwrap();
+        let machine = Machine(seen.0.clone(), capacity);
+        self.hosts.update(&seen, &machine).await.unwrap();
+    }
+
+    #[cfg(feature = "fleet")]
+    fn restrain(&self, host: &str, takes_trial: bool) {
+        let host = host.to_owned();
+        self.restraints
+            .put(host.clone(), Restraint { host, takes_trial });
+    }
+
+    #[cfg(feature = "fleet")]
+    async fn edit(&self, number: usize, change: impl FnOnce(&mut Job)) {
+        let seen = self.jobs.get(&format!("{number:04}")).unwrap();
+        let mut job = seen.value().clone();
+        change(&mut job);
+        self.jobs.update(&seen, &job).await.unwrap();
     }
 
     async fn delete(&self, number: usize) {

@@ -1,18 +1,17 @@
 //! The preemptors whose victims are stopping, by name, by host and by priority.
 
-use crate::scheduling::notes::Unsaved;
+use crate::scheduling::notes::{FirmClaim, ReservedFor, Unsaved};
 use luthier_sched::{PodUid, Rejection};
 use std::collections::{BTreeMap, BTreeSet};
 
-#[derive(Default)]
 pub(super) struct Claims {
     all: BTreeMap<PodUid, Claim>,
     by_host: BTreeMap<String, BTreeSet<PodUid>>,
     by_priority: BTreeSet<(i32, PodUid)>,
-    /// The firm claims whose room is out of the snapshot for the attempts of higher priorities.
-    lifted: BTreeSet<(i32, PodUid)>,
-    /// The host of each firm claim, as the notes have it.
-    noted: BTreeMap<PodUid, String>,
+    /// The lowest priority whose claims are in the snapshot.
+    shown_from: i32,
+    /// The firm claims, as the notes have them.
+    noted: BTreeMap<PodUid, FirmClaim>,
     /// The workloads whose note may be out of date.
     changed: BTreeSet<PodUid>,
     /// The last preemptor of each host that has to go on waiting, with the reason, until any room
@@ -23,21 +22,37 @@ pub(super) struct Claims {
 pub(super) struct Claim {
     pub(super) host: String,
     pub(super) priority: i32,
-    /// Whether any run on its host was stopped for it, or it continues a reservation.
-    pub(super) is_firm: bool,
-    /// The UIDs of the rooms that must become free. Without any, it chooses its victims again.
-    pub(super) awaited: Vec<PodUid>,
-    /// The number of the reservation for which the choice of its victims has left room.
-    pub(super) yields_to: Option<u64>,
+    pub(super) basis: Basis,
+    /// Whether work that did not see it may have taken its room.
+    pub(super) is_contested: bool,
+    /// The reservation for which the choice of its victims has left room.
+    pub(super) yields_to: Option<ReservedFor>,
+}
+
+pub(super) enum Basis {
+    /// A run was stopped for it, or room was collected for it under a reservation.
+    Firm,
+    /// It only waits for these rooms of runs that stop anyway.
+    Loose(Vec<PodUid>),
+}
+
+impl Claim {
+    pub(super) fn is_firm(&self) -> bool {
+        matches!(self.basis, Basis::Firm)
+    }
 }
 
 impl Claims {
-    /// Continues with the notes of the last leader. The claims themselves follow with `insert`.
-    pub(super) fn resume(noted: BTreeMap<PodUid, String>) -> Self {
+    /// Begins with the notes of the last leader. The claims themselves follow with `insert`.
+    pub(super) fn new(noted: BTreeMap<PodUid, FirmClaim>) -> Self {
         Self {
+            all: BTreeMap::new(),
+            by_host: BTreeMap::new(),
+            by_priority: BTreeSet::new(),
+            shown_from: i32::MIN,
             changed: noted.keys().cloned().collect(),
             noted,
-            ..Self::default()
+            last_waits: BTreeMap::new(),
         }
     }
 
@@ -46,7 +61,7 @@ impl Claims {
         let on_host = self.by_host.entry(claim.host.clone()).or_default();
         on_host.insert(uid.clone());
         self.by_priority.insert((claim.priority, uid.clone()));
-        if claim.is_firm {
+        if claim.is_firm() {
             self.changed.insert(uid.clone());
         }
         self.all.insert(uid, claim);
@@ -55,8 +70,7 @@ impl Claims {
     pub(super) fn remove(&mut self, uid: &PodUid) -> Option<Claim> {
         let claim = self.all.remove(uid)?;
         self.by_priority.remove(&(claim.priority, uid.clone()));
-        self.lifted.remove(&(claim.priority, uid.clone()));
-        if claim.is_firm {
+        if claim.is_firm() {
             self.changed.insert(uid.clone());
         }
         if let Some(on_host) = self.by_host.get_mut(&claim.host) {
@@ -76,53 +90,50 @@ impl Claims {
         self.by_host.get(host).into_iter().flatten()
     }
 
-    pub(super) fn below(&self, priority: i32) -> impl Iterator<Item = &PodUid> {
-        let lower = self
-            .by_priority
-            .iter()
-            .take_while(move |(own, _)| *own < priority);
-        lower.map(|(_, uid)| uid)
-    }
-
-    pub(super) fn noted(&self) -> &BTreeMap<PodUid, String> {
-        &self.noted
-    }
-
-    /// Records that the room of a claim has left the snapshot.
-    pub(super) fn lift(&mut self, uid: &PodUid) {
-        if let Some(claim) = self.all.get(uid).filter(|claim| claim.is_firm) {
-            self.lifted.insert((claim.priority, uid.clone()));
-        }
-    }
-
-    /// Returns a lifted claim that holds against `priority`, with its host.
-    pub(super) fn pop_lifted(&mut self, priority: i32) -> Option<(PodUid, &str)> {
-        self.lifted.last().filter(|(own, _)| *own >= priority)?;
-        let (_, uid) = self.lifted.pop_last()?;
-        let host = &self.all[&uid].host;
-        Some((uid, host))
-    }
-
-    /// Lets the preemptors of `host` choose their victims again.
-    pub(super) fn stop_awaiting(&mut self, host: &str) {
+    /// Marks the claims on `host` that `is_unseen` selects, and returns their owners.
+    pub(super) fn contest(
+        &mut self,
+        host: &str,
+        is_unseen: impl Fn(&Claim) -> bool,
+    ) -> Vec<PodUid> {
+        let mut contested = vec![];
         for uid in self.by_host.get(host).into_iter().flatten() {
-            if let Some(claim) = self.all.get_mut(uid) {
-                claim.awaited.clear();
+            if let Some(claim) = self.all.get_mut(uid).filter(|it| is_unseen(it)) {
+                claim.is_contested = true;
+                contested.push(uid.clone());
             }
         }
+        contested
+    }
+
+    /// Sets the lowest priority whose claims are in the snapshot. Returns the claims that this
+    /// concerns, each with whether it must now be there.
+    pub(super) fn show_from(&mut self, priority: i32) -> impl Iterator<Item = (&PodUid, bool)> {
+        let former = std::mem::replace(&mut self.shown_from, priority);
+        let first_of = |priority| (priority, PodUid("".into()));
+        let between = first_of(former.min(priority))..first_of(former.max(priority));
+        let concerned = self.by_priority.range(between);
+        concerned.map(move |(_, uid)| (uid, priority < former))
+    }
+
+    pub(super) fn noted(&self) -> &BTreeMap<PodUid, FirmClaim> {
+        &self.noted
     }
 
     /// Brings the notes up to date with the firm claims.
     pub(super) fn note(&mut self, unsaved: &mut Unsaved) {
         for uid in std::mem::take(&mut self.changed) {
-            let claim = self.all.get(&uid).filter(|claim| claim.is_firm);
-            let host = claim.map(|claim| &claim.host);
-            if self.noted.get(&uid) == host {
+            let claim = self.all.get(&uid).filter(|claim| claim.is_firm());
+            let note = claim.map(|claim| FirmClaim {
+                host: claim.host.clone(),
+                yields_to: claim.yields_to.clone(),
+            });
+            if self.noted.get(&uid) == note.as_ref() {
                 continue;
             }
-            unsaved.set_claim(&uid.0, host.map(String::as_str));
-            match host {
-                Some(host) => self.noted.insert(uid, host.clone()),
+            unsaved.set_claim(&uid.0, note.as_ref());
+            match note {
+                Some(note) => self.noted.insert(uid, note),
                 None => self.noted.remove(&uid),
             };
         }

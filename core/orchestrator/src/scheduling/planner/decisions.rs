@@ -72,10 +72,14 @@ impl<W: Workload> Planner<W> {
         }
 
         let is_moving = known.record.host().is_some();
-        let is_awaiting = claim
-            .as_ref()
-            .is_some_and(|it| self.awaits_victims(pod, it));
-        let choice = self.choose_with_claim(pod, claim.as_ref())?;
+        let choice = match &claim {
+            Some(claim) => self.choose_with_claim(pod, claim)?,
+            None => self.choose_with_care(pod, None)?,
+        };
+        let is_awaiting = match (&claim, &choice) {
+            (Some(claim), Choice::Preempt(.., why)) => self.is_worth_waiting(pod, claim, why),
+            _ => false,
+        };
         let has_found_room = match choice {
             Choice::Bind(_) => true,
             Choice::Preempt(..) => !is_awaiting,
@@ -96,7 +100,7 @@ impl<W: Workload> Planner<W> {
             Choice::Preempt(host, victims, why) => {
                 // Work that fits in place of one run needs no reservation, and must not get that
                 // room out of its queue's turn.
-                let has_collected_room = self.holder() == Some(&pod.uid)
+                let has_collected_room = self.has_reserved(&pod.uid, &host)
                     && !victims.iter().any(|it| self.rooms.is_as_large(it, pod));
                 self.placed(&pod.uid);
                 let cluster = &self.rooms.cluster;
@@ -110,7 +114,7 @@ impl<W: Workload> Planner<W> {
                         self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
                     }
                     former => {
-                        let was_firm = former.is_some_and(|it| it.is_firm && it.host == host);
+                        let was_firm = former.is_some_and(|it| it.is_firm() && it.host == host);
                         let is_promised = was_firm || has_collected_room;
                         plan.writes
                             .extend(self.claim(pod, host, &victims, is_promised)?);

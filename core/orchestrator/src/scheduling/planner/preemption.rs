@@ -1,13 +1,13 @@
 //! Keeps room for a preemptor while its victims stop, as a nomination does in kube-scheduler.
 //!
-//! A claim is a pod in the snapshot, and is *firm* if a run was stopped for it or it continues a
-//! reservation. When room is freed on its host, a firm claim gives way only to higher priorities,
-//! and any other competes again. A preemptor does not see the claims behind its own on its host,
-//! since those count room that their victims still take.
+//! A claim is a pod in the snapshot, which only workloads of its own and lower priorities see. When
+//! room is freed on its host, a firm claim stays, and a loose one competes again with all waiting
+//! work. The firm claims of one host count room that their victims still take, so a preemptor with
+//! one sees only the older ones there.
 
 use super::{
     Planner, Write,
-    claims::Claim,
+    claims::{Basis, Claim},
     decisions::{Choice, with_reason},
     restraints::closed,
     with_host,
@@ -16,7 +16,7 @@ use crate::{
     Workload,
     scheduling::{Fault, rooms::Use},
 };
-use luthier_sched::{Event, PodInfo, PodUid, Snapshot};
+use luthier_sched::{Event, PodInfo, PodUid, Rejection, Snapshot};
 use std::sync::Arc;
 
 /// The victims of one write, which must fit a transaction of etcd: 128 operations and 1.5 MiB.
@@ -26,80 +26,110 @@ const MAX_VICTIM_BYTES: usize = 1 << 20;
 impl<W: Workload> Planner<W> {
     /// Takes over the firm claims of the last leader. All its changes must have been applied.
     pub(super) fn resume_claims(&mut self) {
-        for (uid, host) in self.claims.noted().clone() {
-            if let Some(pod) = self.seeker(&uid) {
+        for (uid, note) in self.claims.noted().clone() {
+            if self.hosts.contains_key(&note.host)
+                && let Some(pod) = self.admitted_seeker(&uid)
+            {
+                self.rooms
+                    .take(&pod, Use::Claimed, &note.host, self.rooms.latest);
                 let claim = Claim {
-                    host,
+                    host: note.host,
                     priority: pod.priority,
-                    is_firm: true,
-                    awaited: vec![],
-                    yields_to: None,
+                    basis: Basis::Firm,
+                    is_contested: true,
+                    yields_to: note.yields_to,
                 };
-                self.claims.insert(uid.clone(), claim);
-                self.claims.lift(&uid);
+                self.claims.insert(uid, claim);
             }
         }
     }
 
-    /// Takes the claims on `host` out of the snapshot, and wakes the workloads that may compete.
+    /// Wakes the preemptors of `host`, and frees the room of their loose claims.
     pub(super) fn reopen_claims(&mut self, host: &str) {
-        for uid in Vec::from_iter(self.claims.on(host).cloned()) {
+        for uid in self.claims.on(host) {
+            self.backlog.wake(uid);
+        }
+        for uid in self.claims.contest(host, |it| !it.is_firm()) {
             if let Some(room) = self.rooms.free(&Use::Claimed.uid(&uid)) {
-                self.claims.lift(&uid);
-                self.backlog.wake(&uid);
                 self.backlog
                     .event(&Event::PodRemoved(room.pod), host, &*self.rooms.scheduler);
             }
         }
     }
 
-    /// Puts the firm claims that hold against `pod` back into the snapshot.
-    pub(super) fn show_claims_to(&mut self, pod: &PodInfo) {
-        while let Some((uid, host)) = self.claims.pop_lifted(pod.priority) {
-            if let Some(preemptor) = self.backlog.get(&uid) {
-                self.rooms
-                    .take(preemptor, Use::Claimed, host, self.rooms.latest);
-            }
+    /// Wakes the preemptors whose room on `host` may have gone to `pod`, which did not see them.
+    pub(super) fn wake_lower_claims(&mut self, pod: &PodInfo, host: &str) {
+        for uid in self.claims.contest(host, |it| it.priority < pod.priority) {
+            self.backlog.wake(&uid);
         }
-        self.count_charges();
     }
 
-    /// Returns whether `pod` gets no further victims, because earlier ones are still stopping.
-    pub(super) fn awaits_victims(&self, pod: &PodInfo, claim: &Claim) -> bool {
-        let mut rooms = claim.awaited.iter().filter_map(|uid| self.rooms.get(uid));
-        rooms.any(|room| room.pod.priority < pod.priority)
+    /// Ends the claims on a host that is about to leave the snapshot.
+    pub(super) fn end_claims(&mut self, host: &str) {
+        for uid in Vec::from_iter(self.claims.on(host).cloned()) {
+            self.claims.remove(&uid);
+            self.rooms.free(&Use::Claimed.uid(&uid));
+            self.backlog.reconsider(&uid);
+        }
+    }
+
+    /// Prepares the snapshot for an attempt of `pod`.
+    pub(super) fn show_claims_to(&mut self, pod: &PodInfo) {
+        for (uid, is_shown) in self.claims.show_from(pod.priority) {
+            self.rooms.set_shown(&Use::Claimed.uid(uid), is_shown);
+        }
+    }
+
+    /// Returns whether `pod` keeps its `claim` and gets no further victims, although it was refused
+    /// for `why`. The rule is that of kube-scheduler's `PodEligibleToPreemptOthers`.
+    pub(super) fn is_worth_waiting(&self, pod: &PodInfo, claim: &Claim, why: &Rejection) -> bool {
+        let Some(node) = self.rooms.cluster.node(&claim.host) else {
+            return false;
+        };
+        let is_leaving = |uid| {
+            self.rooms.get(uid).is_some_and(|room| {
+                matches!(room.usage, Use::Stopping(_)) && room.pod.priority < pod.priority
+            })
+        };
+        let has_leaving_runs = match &claim.basis {
+            // The preemptors of a host may start in the room of each other's victims.
+            Basis::Firm => {
+                let pods = self.rooms.cluster.pods(node).iter();
+                pods.filter(|it| it.ending).any(|it| is_leaving(&it.uid))
+            }
+            Basis::Loose(awaited) => awaited.iter().any(is_leaving),
+        };
+        let has_lost_room = claim.is_contested && !self.rooms.holds_without_lower(pod, node);
+        has_leaving_runs && !has_lost_room && self.hosts_that_may_clear(why).contains(node)
     }
 
     /// Asks the scheduler about a workload that has had `claim` until this attempt.
     pub(super) fn choose_with_claim(
         &mut self,
         pod: &Arc<PodInfo>,
-        claim: Option<&Claim>,
+        claim: &Claim,
     ) -> Result<Choice, Fault> {
-        let awaiting = claim.filter(|claim| self.awaits_victims(pod, claim));
-        if let Some(choice) = awaiting.and_then(|claim| self.repeat_wait(pod, claim)) {
+        if let Some(choice) = self.repeat_wait(pod, claim) {
             return Ok(choice);
         }
-
-        let mut view = claim.and_then(|claim| self.view_of_preemptor(pod, claim));
-        let mut choice = self.choose_with_care(pod, view.as_ref())?;
-        if matches!(choice, Choice::Wait(_)) && view.take().is_some() {
+        let view = self.view_of_preemptor(pod, claim);
+        match self.choose_with_care(pod, view.as_ref())? {
             // Its claim is hopeless, so it is ordinary work again.
-            choice = self.choose_with_care(pod, None)?;
+            Choice::Wait(_) if view.is_some() => self.choose_with_care(pod, None),
+            choice => Ok(choice),
         }
-        if awaiting.is_some() {
-            return Ok(choice);
-        }
-        self.disregard_lower_claims(pod, choice, view)
     }
 
     /// Returns the cluster as a preemptor sees it, if that differs. Room is on its way for the
     /// preemptor, so it does not risk a run as the trial of another host.
     fn view_of_preemptor(&self, pod: &PodInfo, claim: &Claim) -> Option<Snapshot> {
-        let rivals = self.claims.on(&claim.host);
-        let behind = rivals.filter(|rival| !self.is_claim_ahead(rival, pod, claim));
         let mut view = None;
-        self.hide_claims(behind, &mut view);
+        let rivals = self.claims.on(&claim.host);
+        let behind = rivals.filter(|rival| self.is_behind(rival, pod, claim));
+        for room in behind.filter_map(|uid| self.rooms.get(&Use::Claimed.uid(uid))) {
+            let view = view.get_or_insert_with(|| self.rooms.cluster.fork());
+            view.remove_pod(&room.pod.uid, room.node);
+        }
 
         let on_trial = self.restraints.open_to_trials();
         for info in on_trial.filter_map(|host| self.info(host)) {
@@ -111,64 +141,24 @@ impl<W: Workload> Planner<W> {
         view
     }
 
-    /// Returns whether the claim of `rival` goes before the `claim` of `pod` on their host.
-    fn is_claim_ahead(&self, rival: &PodUid, pod: &PodInfo, claim: &Claim) -> bool {
+    /// Returns whether the claim of `rival` gives way to the `claim` of `pod` on their host.
+    fn is_behind(&self, rival: &PodUid, pod: &PodInfo, claim: &Claim) -> bool {
+        let age = |uid| (self.known[uid].record.kv.created, uid);
         self.claims.get(rival).is_some_and(|other| {
-            let order = (other.priority, other.is_firm).cmp(&(pod.priority, claim.is_firm));
-            order.is_gt() || (order.is_eq() && self.backlog.precedes(rival, &pod.uid))
+            claim.is_firm()
+                && other.priority == pod.priority
+                && (!other.is_firm() || age(rival) > age(&pod.uid))
         })
     }
 
-    /// Removes the claims of `owners` from `view`, which is `None` while it equals the cluster.
-    fn hide_claims<'a>(
-        &self,
-        owners: impl Iterator<Item = &'a PodUid>,
-        view: &mut Option<Snapshot>,
-    ) -> bool {
-        let mut has_changed = false;
-        for room in owners.filter_map(|uid| self.rooms.get(&Use::Claimed.uid(uid))) {
-            let view = view.get_or_insert_with(|| self.rooms.cluster.fork());
-            has_changed |= view.remove_pod(&room.pod.uid, room.node).is_some();
-        }
-        has_changed
-    }
-
     /// Lets `pod` keep its `claim` without asking the scheduler, if a like preemptor ahead of it has
-    /// just had to. Each victim that stops wakes all preemptors of its host, and few can win. A claim
-    /// that has become hopeless thus lasts until one of its victims has stopped.
+    /// just had to. Each victim that stops wakes all preemptors of its host, and few can win.
     fn repeat_wait(&self, pod: &PodInfo, claim: &Claim) -> Option<Choice> {
         let (earlier, why) = self.claims.last_waits.get(&claim.host)?;
-        let is_hopeless = self.is_claim_ahead(earlier, pod, claim)
-            && self.backlog.is_no_easier(&pod.uid, earlier);
-        is_hopeless.then(|| Choice::Preempt(claim.host.clone(), vec![], why.clone()))
-    }
-
-    /// Asks again without the claims of lower priorities, if `choice` would stop a run. A scheduler
-    /// weighs a claim like a run, although it costs nothing to take.
-    fn disregard_lower_claims(
-        &mut self,
-        pod: &Arc<PodInfo>,
-        choice: Choice,
-        mut view: Option<Snapshot>,
-    ) -> Result<Choice, Fault> {
-        let stops_run = matches!(&choice, Choice::Preempt(_, victims, _) if self.has_run(victims));
-        if !stops_run || !self.hide_claims(self.claims.below(pod.priority), &mut view) {
-            return Ok(choice);
-        }
-
-        let cheaper = self.choose_with_care(pod, view.as_ref())?;
-        let (Choice::Bind(host) | Choice::Preempt(host, ..)) = &cheaper else {
-            return Ok(choice);
-        };
-        self.claims.last_waits.clear();
-        self.reopen_claims(host);
-        Ok(cheaper)
-    }
-
-    /// Returns whether any of `victims` is a run that is not stopping yet.
-    fn has_run(&self, victims: &[PodUid]) -> bool {
-        let mut rooms = victims.iter().filter_map(|uid| self.rooms.get(uid));
-        rooms.any(|room| room.usage == Use::Bound)
+        let must_wait = !self.is_behind(earlier, pod, claim)
+            && self.backlog.is_no_easier(&pod.uid, earlier)
+            && self.is_worth_waiting(pod, claim, why);
+        must_wait.then(|| Choice::Preempt(claim.host.clone(), vec![], why.clone()))
     }
 
     /// Gives `pod` a new claim, which is firm if it stops a run or its room `is_promised` already.
@@ -180,9 +170,6 @@ impl<W: Workload> Planner<W> {
         victims: &[PodUid],
         is_promised: bool,
     ) -> Result<Option<Write<W>>, Fault> {
-        // It may take the room of other claims.
-        self.claims.last_waits.clear();
-
         let mut awaited = vec![];
         let mut unbound = vec![];
         let mut may_fit_now = false;
@@ -205,22 +192,29 @@ impl<W: Workload> Planner<W> {
                 }
                 Use::Stopping(_) | Use::Reserved => {}
                 Use::Claimed => {
+                    // This is the room to which a workload moves, since it saw no lower claim.
                     self.rooms.free(victim);
-                    self.claims.remove(&owner);
+                    self.claims.last_waits.clear();
                     self.backlog.wake(&owner);
                     may_fit_now = true;
                 }
             }
         }
 
+        let basis = if is_promised || !unbound.is_empty() {
+            Basis::Firm
+        } else {
+            Basis::Loose(awaited)
+        };
         let claim = Claim {
             host: host.clone(),
             priority: pod.priority,
-            is_firm: is_promised || !unbound.is_empty(),
-            awaited,
+            basis,
+            is_contested: false,
             yields_to: self.shown_reservation(),
         };
         self.hold(pod, claim)?;
+        self.wake_lower_claims(pod, &host);
 
         if unbound.is_empty() && may_fit_now {
             self.backlog.wake(&pod.uid);

@@ -8,7 +8,7 @@ use super::{Planner, decisions::Choice};
 use crate::{
     Workload,
     panics::guarded,
-    scheduling::{affinity::selects, rooms::Use},
+    scheduling::{affinity::selects, notes::ReservedFor, rooms::Use},
 };
 use luthier_env::MonotonicTime;
 use luthier_sched::{Event, LabelMap, NodeId, NodeSet, PodInfo, PodUid, Rejection, Snapshot};
@@ -27,6 +27,13 @@ pub(super) struct Reserved {
 impl Reserved {
     pub(super) fn is_on(&self, host: &str) -> bool {
         self.rooms.iter().any(|(own, _)| own == host)
+    }
+
+    fn identity(&self) -> ReservedFor {
+        ReservedFor {
+            holder: self.holder.0.to_string(),
+            hosts: self.rooms.iter().map(|(host, _)| host.clone()).collect(),
+        }
     }
 
     fn priority(&self) -> i32 {
@@ -65,10 +72,16 @@ impl<W: Workload> Planner<W> {
         self.reserved.as_ref().map(|reserved| &reserved.holder)
     }
 
-    /// Returns the number of the reservation, if the snapshot now shows one.
-    pub(super) fn shown_reservation(&self) -> Option<u64> {
-        let room = self.rooms.get(&Use::Reserved.uid(self.holder()?));
-        room.map(|_| self.reservations)
+    pub(super) fn has_reserved(&self, uid: &PodUid, host: &str) -> bool {
+        let reserved = self.reserved.as_ref();
+        reserved.is_some_and(|it| it.holder == *uid && it.is_on(host))
+    }
+
+    /// Returns the reservation, if the snapshot now shows one.
+    pub(super) fn shown_reservation(&self) -> Option<ReservedFor> {
+        let reserved = self.reserved.as_ref()?;
+        let room = self.rooms.get(&Use::Reserved.uid(&reserved.holder));
+        room.map(|_| reserved.identity())
     }
 
     /// Prepares the snapshot for an attempt of `pod`.
@@ -80,7 +93,7 @@ impl<W: Workload> Planner<W> {
             return;
         };
         let has_earlier_claim = self.claims.get(&pod.uid).is_some_and(|claim| {
-            pod.priority == reserved.priority() && claim.yields_to != Some(self.reservations)
+            pod.priority == reserved.priority() && claim.yields_to != Some(reserved.identity())
         });
         let is_ahead = has_earlier_claim || self.backlog.precedes(&pod.uid, &reserved.holder);
         for (host, held) in &reserved.rooms {
@@ -122,11 +135,14 @@ impl<W: Workload> Planner<W> {
 
     /// Reserves room again for the workload whose timer is running, perhaps since an earlier term.
     pub(super) fn renew_reservation(&mut self, now: MonotonicTime) {
-        let holder = self.overtaking.holder().and_then(|(name, created)| {
-            let pod = self.seeker(&PodUid(name.into()))?;
-            (self.known[&pod.uid].record.kv.created == created).then_some(pod)
-        });
-        if let Some(pod) = holder {
+        let Some((name, created)) = self.overtaking.holder() else {
+            return;
+        };
+        let uid = PodUid(name.into());
+        if self.reserved.is_none()
+            && let Some(pod) = self.admitted_seeker(&uid)
+            && self.known[&uid].record.kv.created == created
+        {
             // The holder is due for an attempt, which reports a panic.
             let why = Rejection::default();
             let _ = guarded("the scheduler", || self.reserve(now, &pod, &why));
@@ -163,7 +179,6 @@ impl<W: Workload> Planner<W> {
             let shown = PodInfo::clone(member).with_priority(pod.priority);
             Arc::new(shown.with_terminating(true))
         });
-        self.reservations += 1;
         let reserved = self.reserved.insert(Reserved {
             holder: pod.uid.clone(),
             rooms: hosts.into_iter().zip(shown).collect(),
@@ -183,17 +198,12 @@ impl<W: Workload> Planner<W> {
         }
     }
 
-    /// Frees the reserved room until its holder has chosen a host again, before the next plan.
-    pub(super) fn interrupt_reservation(&mut self) {
-        self.end_reservation();
-        self.is_renewal_due = true;
-    }
-
     /// Frees the reserved room. Its timer keeps running, for the holder or the next.
     pub(super) fn end_reservation(&mut self) {
         let Some(Reserved { holder, rooms }) = self.reserved.take() else {
             return;
         };
+        self.is_renewal_due = true;
         self.backlog.reconsider(&holder);
         for (host, pod) in rooms {
             self.rooms.free(&Use::Reserved.uid(&pod.uid));

@@ -139,9 +139,7 @@ impl<W: Workload> Planner<W> {
         } else if let Some(demand) = demand.gang.filter(|_| fault.is_none()) {
             gang = Some(self.gangs.join(demand, created, pod));
         } else if !is_unchanged {
-            if self.holder() == Some(&uid) {
-                self.interrupt_reservation();
-            }
+            self.end_reservation_of(&uid);
             match host.filter(|_| is_resizing) {
                 Some(host) => self.backlog.put_resize(pod, created, host),
                 None => self.backlog.put(pod, created, &demand.avoided),

@@ -1,9 +1,9 @@
 //! The room that is kept for a preemptor, beside other work and beside a reservation.
 
 use super::{rest::pool_with_queues, *};
-use luthier_store::Delete;
+use luthier_store::RangeRequest;
 
-fn urgent(queue: &str, cpu: i64, memory: i64) -> Job {
+pub(super) fn urgent(queue: &str, cpu: i64, memory: i64) -> Job {
     Job {
         priority: 1,
         queue: Some(queue.to_owned()),
@@ -11,14 +11,14 @@ fn urgent(queue: &str, cpu: i64, memory: i64) -> Job {
     }
 }
 
-fn patient(cpu: i64) -> Job {
+pub(super) fn patient(cpu: i64) -> Job {
     Job {
         never_preempts: true,
         ..urgent("default", cpu, 1)
     }
 }
 
-fn running_on(host: &str, priority: i32, job: Job) -> Job {
+pub(super) fn running_on(host: &str, priority: i32, job: Job) -> Job {
     Job {
         priority,
         host: Some(host.to_owned()),
@@ -27,7 +27,7 @@ fn running_on(host: &str, priority: i32, job: Job) -> Job {
 }
 
 /// Creates a job, and lets the loop act.
-async fn submit(pool: &Pool, number: usize, job: Job) {
+pub(super) async fn submit(pool: &Pool, number: usize, job: Job) {
     let name = format!("{number:04}");
     pool.jobs.create(&name, &job).await.unwrap();
     pool.env.sleep(Duration::from_secs(2)).await;
@@ -209,73 +209,68 @@ async fn room_of_a_run_that_stops_anyway_goes_to_the_oldest_work() {
     assert_eq!(pool.bound().await, [1]);
 }
 
-/// Returns a pool in which job 4 waits for jobs 2 and 3 on `second`, and the larger job 5 for jobs 0
-/// and 1 on `usable`.
-async fn pool_with_two_preemptors() -> Pool {
-    let running = [
-        running_on("usable", 0, job(5_000, 1)),
-        running_on("usable", 0, job(5_000, 1)),
-        running_on("second", -1, job(2_500, 1)),
-        running_on("second", -1, job(2_500, 1)),
-    ];
-    let pool = pool_with_queues(&running, Duration::MAX).await;
-    pool.add_host("second", "jobs", 5_000).await;
-    submit(&pool, 4, urgent("default", 5_000, 1)).await;
-    submit(&pool, 5, urgent("default", CAPACITY, 1)).await;
-    assert!(pool.bound().await.is_empty());
-    pool
-}
-
 #[tokio::test(start_paused = true)]
-async fn claimed_room_is_kept_from_an_older_preemptor_of_another_host() {
-    let pool = pool_with_two_preemptors().await;
-    pool.delete(0).await;
-    assert!(pool.bound().await.is_empty());
-    pool.delete(1).await;
-    assert_eq!(pool.bound().await, [5]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn preemptors_keep_their_hosts_when_victims_stop_on_both_at_once() {
-    let pool = pool_with_two_preemptors().await;
-    for (victims, bound) in [(["0000", "0002"], &[][..]), (["0001", "0003"], &[4, 5])] {
-        let deletions = victims.iter().fold(Txn::new(), |txn, name| {
-            txn.then(Delete::new(KeyRange::one(pool.jobs.key(name))))
-        });
-        pool.jobs.store.txn(deletions).await.unwrap();
-        assert_eq!(pool.bound().await, bound);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn claim_outlasts_a_change_of_its_host() {
-    let pool = pool_with_two_preemptors().await;
-    pool.delete(0).await;
-    let seen = pool.hosts.get("usable").unwrap();
-    let larger = Machine("jobs".to_owned(), CAPACITY + 1);
-    pool.hosts.update(&seen, &larger).await.unwrap();
-    assert!(pool.bound().await.is_empty());
-
-    pool.delete(1).await;
-    assert_eq!(pool.bound().await, [5]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn preemptor_leaves_a_trial_to_other_work() {
-    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
-    let restrain = |takes_trial| {
-        let host = "sick".to_owned();
-        pool.restraints
-            .put(host.clone(), Restraint { host, takes_trial });
+async fn lower_claim_does_not_delay_work_that_fits_beside_a_stopping_run() {
+    let stopping = Job {
+        left: Some("usable".to_owned()),
+        pool: Some("nowhere".to_owned()),
+        ..job(7_000, 1)
     };
-    restrain(false);
-    pool.bound().await;
-    pool.add_host("sick", "jobs", CAPACITY).await;
-    submit(&pool, 1, urgent("default", CAPACITY, 1)).await;
+    let pool = pool_with_queues(&[stopping], Duration::MAX).await;
+    submit(&pool, 1, job(5_000, 1)).await;
+    submit(&pool, 2, urgent("default", 3_000, 1)).await;
+    assert_eq!(pool.bound().await, [2]);
+}
 
-    restrain(true);
-    assert_eq!(pool.bound().await, [0]);
-    pool.delete(0).await;
+#[tokio::test(start_paused = true)]
+async fn renewed_reservation_stays_earlier_than_a_claim() {
+    let running = [job(4_000, 1), urgent("default", 2_000, 1)];
+    let pool = pool_with_queues(&running, Duration::ZERO).await;
+    submit(&pool, 2, patient(5_000)).await;
+    submit(&pool, 3, urgent("default", 3_000, 1)).await;
+
+    pool.resize_host("usable", CAPACITY + 1).await;
     assert_eq!(pool.bound().await, [1]);
-    assert_eq!(pool.jobs.get("0001").unwrap().host(), Some("usable"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn gang_keeps_its_reservation_when_a_member_changes() {
+    let heavy = |cpu| Job {
+        queue: Some("heavy".to_owned()),
+        ..job(cpu, 1)
+    };
+    let pool = pool_with_queues(&[heavy(2_000)], Duration::ZERO).await;
+    for number in [1, 2] {
+        let member = Job {
+            gang: Some("pair".to_owned()),
+            ..heavy(5_000)
+        };
+        submit(&pool, number, member).await;
+    }
+    submit(&pool, 3, job(2_000, 1)).await;
+
+    pool.edit(1, |job| job.label = "changed".to_owned()).await;
+    assert_eq!(pool.bound().await, [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_reserves_although_a_preemptor_waits_in_the_queue_with_the_turn() {
+    let heavy = |job| Job {
+        queue: Some("heavy".to_owned()),
+        ..job
+    };
+    let running = [
+        running_on("usable", 0, heavy(job(2_000, 1))),
+        running_on("usable", 1, heavy(job(4_000, 1))),
+        running_on("usable", 1, heavy(job(4_000, 1))),
+    ];
+    let pool = pool_with_queues(&running, Duration::ZERO).await;
+    submit(&pool, 3, urgent("default", 2_000, 1)).await;
+    submit(&pool, 4, heavy(patient(8_000))).await;
+    pool.env.sleep(Duration::from_secs(10)).await;
+
+    let timers = RangeRequest::new(KeyRange::one("fleet/scheduler/timers"));
+    let timers = pool.jobs.store.range(timers).await.unwrap().kvs;
+    let timers: serde_json::Value = serde_json::from_slice(&timers[0].value).unwrap();
+    assert_eq!(timers["reservation"]["holder"]["name"], "0004");
 }

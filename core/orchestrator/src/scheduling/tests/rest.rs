@@ -4,21 +4,24 @@ use super::*;
 use luthier_env::Rng;
 use std::collections::BTreeMap;
 
-const QUEUES: [&str; 3] = ["default", "heavy", "capped"];
+pub(super) const QUEUES: [&str; 3] = ["default", "heavy", "capped"];
 const HOSTS: [&str; 3] = ["usable", "second", "third"];
 
-pub(super) async fn pool_with_queues(jobs: &[Job], overtaking_limit: Duration) -> Pool {
+pub(super) fn queue_rules() -> QueueRules {
     let rule = |weight, cpu| QueueRule {
         weight,
         limits: BTreeMap::from([("cpu".to_owned(), cpu)]),
     };
-    let rules = QueueRules(BTreeMap::from([
+    QueueRules(BTreeMap::from([
         ("heavy".to_owned(), rule(3, 2 * CAPACITY)),
         ("capped".to_owned(), rule(1, CAPACITY)),
-    ]));
+    ]))
+}
+
+pub(super) async fn pool_with_queues(jobs: &[Job], overtaking_limit: Duration) -> Pool {
     Pool::start_with(jobs, |planner| {
         supervise(planner);
-        planner.set_queues(rules);
+        planner.set_queues(queue_rules());
         planner.overtaking.limit = overtaking_limit;
     })
     .await
@@ -87,7 +90,7 @@ async fn job_that_avoids_only_other_hosts_stays_where_it_is() {
     assert_eq!(pool.attempts.load(Relaxed), 0);
 }
 
-fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
+pub(super) fn pick<T: Copy>(rng: &mut Rng, values: &[T]) -> T {
     values[rng.below(values.len() as u64) as usize]
 }
 
@@ -121,9 +124,7 @@ async fn disturb_host(pool: &Pool, rng: &mut Rng) {
 fn disturb_trust(pool: &Pool, rng: &mut Rng) {
     let host = pick(rng, &HOSTS).to_owned();
     match pick(rng, &[None, None, Some(false), Some(true)]) {
-        Some(takes_trial) => pool
-            .restraints
-            .put(host.clone(), Restraint { host, takes_trial }),
+        Some(takes_trial) => pool.restrain(&host, takes_trial),
         None => pool.restraints.remove(&host),
     }
 }

@@ -1,0 +1,283 @@
+//! Preemptors beside each other, beside limits, and beside hosts that change.
+
+use super::{
+    claims::{patient, running_on, submit, urgent},
+    rest::{QUEUES, pick, pool_with_queues},
+    *,
+};
+use crate::scheduling::notes::FirmClaim;
+use luthier_env::Rng;
+use luthier_sched::PodUid;
+use luthier_store::Delete;
+use std::collections::BTreeMap;
+
+/// Returns a pool in which job 4 waits for jobs 2 and 3 on `second`, and the larger job 5 for jobs 0
+/// and 1 on `usable`.
+async fn pool_with_two_preemptors() -> Pool {
+    let running = [
+        running_on("usable", 0, job(5_000, 1)),
+        running_on("usable", 0, job(5_000, 1)),
+        running_on("second", -1, job(2_500, 1)),
+        running_on("second", -1, job(2_500, 1)),
+    ];
+    let pool = pool_with_queues(&running, Duration::MAX).await;
+    pool.add_host("second", "jobs", 5_000).await;
+    submit(&pool, 4, urgent("default", 5_000, 1)).await;
+    submit(&pool, 5, urgent("default", CAPACITY, 1)).await;
+    assert!(pool.bound().await.is_empty());
+    pool
+}
+
+#[tokio::test(start_paused = true)]
+async fn claimed_room_is_kept_from_an_older_preemptor_of_another_host() {
+    let pool = pool_with_two_preemptors().await;
+    pool.delete(0).await;
+    assert!(pool.bound().await.is_empty());
+    pool.delete(1).await;
+    assert_eq!(pool.bound().await, [5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptors_keep_their_hosts_when_victims_stop_on_both_at_once() {
+    let pool = pool_with_two_preemptors().await;
+    for (victims, bound) in [(["0000", "0002"], &[][..]), (["0001", "0003"], &[4, 5])] {
+        let deletions = victims.iter().fold(Txn::new(), |txn, name| {
+            txn.then(Delete::new(KeyRange::one(pool.jobs.key(name))))
+        });
+        pool.jobs.store.txn(deletions).await.unwrap();
+        assert_eq!(pool.bound().await, bound);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_outlasts_a_change_of_its_host() {
+    let pool = pool_with_two_preemptors().await;
+    pool.delete(0).await;
+    pool.resize_host("usable", CAPACITY + 1).await;
+    assert!(pool.bound().await.is_empty());
+
+    pool.delete(1).await;
+    assert_eq!(pool.bound().await, [5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_leaves_a_trial_to_other_work() {
+    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
+    pool.restrain("sick", false);
+    pool.bound().await;
+    pool.add_host("sick", "jobs", CAPACITY).await;
+    submit(&pool, 1, urgent("default", CAPACITY, 1)).await;
+
+    pool.restrain("sick", true);
+    assert_eq!(pool.bound().await, [0]);
+    pool.delete(0).await;
+    assert_eq!(pool.bound().await, [1]);
+    assert_eq!(pool.jobs.get("0001").unwrap().host(), Some("usable"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_stays_with_its_victims_when_a_run_stops_on_another_host() {
+    let victim = running_on("usable", 0, patient(5_000));
+    let other = running_on("second", 1, job(CAPACITY, 1));
+    let pool = pool_with_queues(&[victim.clone(), victim, other], Duration::MAX).await;
+    pool.add_host("second", "jobs", CAPACITY).await;
+    submit(&pool, 3, patient(CAPACITY)).await;
+    submit(&pool, 4, patient(CAPACITY)).await;
+    submit(&pool, 5, urgent("default", CAPACITY, 1)).await;
+    pool.edit(2, |job| {
+        job.left = job.host.take();
+        job.pool = Some("nowhere".to_owned());
+    })
+    .await;
+    pool.resize_host("usable", CAPACITY + 1).await;
+
+    for number in 0..3 {
+        pool.delete(number).await;
+        pool.bound().await;
+    }
+    assert_eq!(pool.bound().await, [3, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_chooses_other_victims_as_soon_as_its_room_is_lost() {
+    for loss in ["to a higher priority", "to a restraint", "with its host"] {
+        let running = [
+            running_on("usable", -1, job(CAPACITY, 1)),
+            running_on("second", 0, job(CAPACITY, 1)),
+        ];
+        let pool = pool_with_queues(&running, Duration::MAX).await;
+        pool.add_host("second", "jobs", CAPACITY).await;
+        submit(&pool, 2, urgent("default", CAPACITY, 1)).await;
+        assert_eq!(pool.bound().await, [1]);
+
+        match loss {
+            "to a higher priority" => {
+                let highest = Job {
+                    priority: 2,
+                    ..job(1_000, 1)
+                };
+                submit(&pool, 3, highest).await;
+            }
+            "to a restraint" => pool.restrain("usable", false),
+            _ => pool.remove_host("usable").await,
+        }
+        assert!(pool.bound().await.is_empty(), "{loss}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_keeps_its_part_of_a_limit_from_a_higher_priority() {
+    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
+    submit(&pool, 1, urgent("capped", CAPACITY, 1)).await;
+    let highest = Job {
+        priority: 2,
+        pool: Some("other".to_owned()),
+        ..urgent("capped", CAPACITY, 1)
+    };
+    submit(&pool, 2, highest).await;
+
+    pool.delete(0).await;
+    assert_eq!(pool.bound().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_keeps_its_part_of_a_limit_from_older_work() {
+    let pool = pool_with_queues(&[job(5_000, 1), job(5_000, 1)], Duration::MAX).await;
+    let older = Job {
+        never_preempts: true,
+        ..urgent("capped", 5_000, 1)
+    };
+    submit(&pool, 2, older).await;
+    submit(&pool, 3, urgent("capped", CAPACITY, 1)).await;
+
+    pool.delete(0).await;
+    assert!(pool.bound().await.is_empty());
+    pool.delete(1).await;
+    assert_eq!(pool.bound().await, [3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_notes_exceed_no_limit_and_are_deleted() {
+    let waiting = urgent("capped", CAPACITY, 1);
+    let jobs = [running_on("foreign", 1, waiting.clone()), waiting];
+    let note = FirmClaim {
+        host: "usable".to_owned(),
+        yields_to: None,
+    };
+    let claims = BTreeMap::from(["0001", "gone"].map(|it| (PodUid(it.into()), note.clone())));
+    let pool = Pool::start_with(&jobs, |planner| {
+        supervise(planner);
+        planner.set_queues(rest::queue_rules());
+        for (uid, note) in &claims {
+            planner.unsaved.set_claim(&uid.0, Some(note));
+        }
+        let notes = Notes {
+            claims,
+            ..Notes::default()
+        };
+        planner.resume(MonotonicTime::default(), notes);
+    })
+    .await;
+
+    assert_eq!(pool.bound().await, [0]);
+    let notes = Notes::load(&*pool.jobs.store).await.unwrap();
+    assert!(notes.claims.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptors_of_one_host_start_by_age_whatever_their_queues() {
+    for queue in ["default", "heavy"] {
+        let running = [
+            running_on("usable", -1, job(4_000, 1)),
+            running_on("usable", 0, job(3_000, 1)),
+        ];
+        let pool = pool_with_queues(&running, Duration::MAX).await;
+        submit(&pool, 2, urgent("default", 7_000, 1)).await;
+        submit(&pool, 3, urgent(queue, 3_000, 1)).await;
+        assert!(pool.bound().await.is_empty());
+
+        pool.delete(0).await;
+        assert_eq!(pool.bound().await, [2]);
+    }
+}
+
+/// Creates, deletes or stops one job, or changes a host.
+async fn disturb(pool: &Pool, rng: &mut Rng, queues: &[&str]) {
+    let number = rng.below(14) as usize;
+    let name = format!("{number:04}");
+    if pool.jobs.get(&name).is_none() {
+        let job = Job {
+            priority: pick(rng, &[0, 0, 1, 1, 2]),
+            never_preempts: rng.below(5) == 0,
+            queue: Some(pick(rng, queues).to_owned()),
+            ..job(pick(rng, &[2_000, 3_000, 5_000, 6_000, CAPACITY]), 1)
+        };
+        pool.jobs.create(&name, &job).await.unwrap();
+        return;
+    }
+    match rng.below(7) {
+        0 | 1 => pool.delete(number).await,
+        2 => {
+            let host = pick(rng, &["usable", "second"]);
+            pool.resize_host(host, CAPACITY + rng.below(100) as i64)
+                .await;
+        }
+        _ => pool.edit(number, |job| job.left = None).await,
+    }
+}
+
+/// Checks that no host or queue is overcommitted, and that each noted claim is of a waiting job.
+async fn assert_is_sound(pool: &Pool, context: &str) {
+    let jobs = pool.jobs.list();
+    for host in ["usable", "second"] {
+        let is_there = |it: &Option<String>| it.as_deref() == Some(host);
+        let there = jobs
+            .iter()
+            .filter(|it| is_there(&it.host) || is_there(&it.left));
+        let cpu: i64 = there.map(|job| job.cpu).sum();
+        assert!(cpu <= CAPACITY, "{cpu} on {host} in {context}");
+    }
+
+    let capped = jobs
+        .iter()
+        .filter(|it| it.queue.as_deref() == Some("capped"));
+    let cpu: i64 = capped.filter(|it| it.host.is_some()).map(|it| it.cpu).sum();
+    assert!(cpu <= CAPACITY, "{cpu} in the capped queue in {context}");
+
+    for uid in Notes::load(&*pool.jobs.store).await.unwrap().claims.keys() {
+        let job = pool.jobs.get(&uid.0);
+        assert!(
+            job.is_some_and(|it| it.host.is_none()),
+            "{uid:?} in {context}"
+        );
+    }
+}
+
+#[test]
+fn seeded_preemptions_keep_all_limits_and_leave_nothing_to_a_sweep() {
+    for seed in 0..luthier_lab::few_or_all(12, 200) {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let mut rng = Rng::new(seed);
+            let limit = pick(&mut rng, &[Duration::ZERO, Duration::MAX, Duration::MAX]);
+            let queues = pick(&mut rng, &[&QUEUES[..1], &QUEUES]);
+            let pool = pool_with_queues(&[], limit).await;
+            pool.add_host("second", "jobs", CAPACITY).await;
+
+            for step in 0..100 {
+                disturb(&pool, &mut rng, queues).await;
+                let bound = pool.bound().await;
+                let context = format!("step {step} of seed {seed}");
+                assert_is_sound(&pool, &context).await;
+
+                // A reservation would lapse meanwhile.
+                if limit == Duration::MAX && rng.below(2) == 0 {
+                    pool.env.sleep(Duration::from_secs(320)).await;
+                    assert_eq!(pool.bound().await, bound, "{context}");
+                }
+                assert!(pool.attempts.swap(0, Relaxed) < 500, "{context}");
+            }
+        });
+    }
+}
