@@ -276,7 +276,7 @@ impl<W: Workload> Planner<W> {
                 break;
             }
             let former_writes = plan.writes.len();
-            self.show_claims_to(&pod);
+            self.show_claims_from(pod.priority);
             // Its own claim must not stand in its way.
             let claimed = self.vacate(&Use::Claimed.uid(&pod.uid));
             let holder = self.holder().cloned();

@@ -216,12 +216,6 @@ impl Rooms {
         gap.is_some_and(|gap| missing_share(&pod.requests, &gap) == 0)
     }
 
-    /// Returns whether `node` would hold `pod` without the pods of lower priorities.
-    pub(super) fn holds_without_lower(&self, pod: &PodInfo, node: NodeId) -> bool {
-        self.gap_for(pod.priority, node)
-            .is_some_and(|gap| missing_share(&pod.requests, &gap) == 0)
-    }
-
     /// Returns whether the room `uid` alone has all that `pod` requests.
     pub(super) fn is_as_large(&self, uid: &PodUid, pod: &PodInfo) -> bool {
         self.get(uid)

@@ -19,27 +19,14 @@ pub(super) struct Claims {
     pub(super) last_waits: BTreeMap<String, (PodUid, Rejection)>,
 }
 
+#[derive(Clone)]
 pub(super) struct Claim {
     pub(super) host: String,
     pub(super) priority: i32,
-    pub(super) basis: Basis,
-    /// Whether work that did not see it may have taken its room.
-    pub(super) is_contested: bool,
+    /// Whether a run was stopped for it, or room was collected for it under a reservation.
+    pub(super) is_firm: bool,
     /// The reservation for which the choice of its victims has left room.
     pub(super) yields_to: Option<ReservedFor>,
-}
-
-pub(super) enum Basis {
-    /// A run was stopped for it, or room was collected for it under a reservation.
-    Firm,
-    /// It only waits for these rooms of runs that stop anyway.
-    Loose(Vec<PodUid>),
-}
-
-impl Claim {
-    pub(super) fn is_firm(&self) -> bool {
-        matches!(self.basis, Basis::Firm)
-    }
 }
 
 impl Claims {
@@ -61,7 +48,7 @@ impl Claims {
         let on_host = self.by_host.entry(claim.host.clone()).or_default();
         on_host.insert(uid.clone());
         self.by_priority.insert((claim.priority, uid.clone()));
-        if claim.is_firm() {
+        if claim.is_firm {
             self.changed.insert(uid.clone());
         }
         self.all.insert(uid, claim);
@@ -70,7 +57,7 @@ impl Claims {
     pub(super) fn remove(&mut self, uid: &PodUid) -> Option<Claim> {
         let claim = self.all.remove(uid)?;
         self.by_priority.remove(&(claim.priority, uid.clone()));
-        if claim.is_firm() {
+        if claim.is_firm {
             self.changed.insert(uid.clone());
         }
         if let Some(on_host) = self.by_host.get_mut(&claim.host) {
@@ -86,24 +73,9 @@ impl Claims {
         self.all.get(uid)
     }
 
-    pub(super) fn on(&self, host: &str) -> impl Iterator<Item = &PodUid> {
-        self.by_host.get(host).into_iter().flatten()
-    }
-
-    /// Marks the claims on `host` that `is_unseen` selects, and returns their owners.
-    pub(super) fn contest(
-        &mut self,
-        host: &str,
-        is_unseen: impl Fn(&Claim) -> bool,
-    ) -> Vec<PodUid> {
-        let mut contested = vec![];
-        for uid in self.by_host.get(host).into_iter().flatten() {
-            if let Some(claim) = self.all.get_mut(uid).filter(|it| is_unseen(it)) {
-                claim.is_contested = true;
-                contested.push(uid.clone());
-            }
-        }
-        contested
+    pub(super) fn on(&self, host: &str) -> impl Iterator<Item = (&PodUid, &Claim)> {
+        let owners = self.by_host.get(host).into_iter().flatten();
+        owners.map(|uid| (uid, &self.all[uid]))
     }
 
     /// Sets the lowest priority whose claims are in the snapshot. Returns the claims that this
@@ -123,7 +95,7 @@ impl Claims {
     /// Brings the notes up to date with the firm claims.
     pub(super) fn note(&mut self, unsaved: &mut Unsaved) {
         for uid in std::mem::take(&mut self.changed) {
-            let claim = self.all.get(&uid).filter(|claim| claim.is_firm());
+            let claim = self.all.get(&uid).filter(|claim| claim.is_firm);
             let note = claim.map(|claim| FirmClaim {
                 host: claim.host.clone(),
                 yields_to: claim.yields_to.clone(),

@@ -1,6 +1,6 @@
 //! Turns the scheduler's decision about one workload into reserved room and writes.
 
-use super::{Known, Plan, Planner, Write, gangs::INCOMPLETE, with_host};
+use super::{Known, Plan, Planner, Write, claims::Claim, gangs::INCOMPLETE, with_host};
 use crate::{
     Record, Workload,
     scheduling::{
@@ -22,6 +22,8 @@ use std::sync::Arc;
 pub(super) enum Choice {
     Bind(String),
     Preempt(String, Vec<PodUid>, Rejection),
+    /// It goes on waiting for the runs that are stopping on the host of its claim.
+    KeepClaim(Claim, Rejection),
     Wait(Rejection),
 }
 
@@ -74,18 +76,9 @@ impl<W: Workload> Planner<W> {
         let is_moving = known.record.host().is_some();
         let choice = match &claim {
             Some(claim) => self.choose_with_claim(pod, claim)?,
-            None => self.choose_with_care(pod, None)?,
+            None => self.choose_without_claim(pod)?,
         };
-        let is_awaiting = match (&claim, &choice) {
-            (Some(claim), Choice::Preempt(.., why)) => self.is_worth_waiting(pod, claim, why),
-            _ => false,
-        };
-        let has_found_room = match choice {
-            Choice::Bind(_) => true,
-            Choice::Preempt(..) => !is_awaiting,
-            Choice::Wait(_) => false,
-        };
-        if has_found_room {
+        if matches!(choice, Choice::Bind(_) | Choice::Preempt(..)) {
             self.backlog.wake_next(&pod.uid);
         }
         match choice {
@@ -106,20 +99,18 @@ impl<W: Workload> Planner<W> {
                 let cluster = &self.rooms.cluster;
                 self.backlog.refused(now, &pod.uid, &why, true, cluster);
                 plan.refused.push(pod.uid.0.to_string());
-                match claim {
-                    Some(claim) if is_awaiting => {
-                        let wait = (pod.uid.clone(), why);
-                        self.claims.last_waits.insert(claim.host.clone(), wait);
-                        plan.writes.extend(self.keep_claim(pod, claim)?);
-                        self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
-                    }
-                    former => {
-                        let was_firm = former.is_some_and(|it| it.is_firm() && it.host == host);
-                        let is_promised = was_firm || has_collected_room;
-                        plan.writes
-                            .extend(self.claim(pod, host, &victims, is_promised)?);
-                    }
-                }
+                let was_firm = claim.is_some_and(|it| it.is_firm && it.host == host);
+                let is_promised = was_firm || has_collected_room;
+                plan.writes
+                    .extend(self.claim(pod, host, &victims, is_promised)?);
+            }
+            Choice::KeepClaim(claim, why) => {
+                self.placed(&pod.uid);
+                let cluster = &self.rooms.cluster;
+                self.backlog.refused(now, &pod.uid, &why, true, cluster);
+                plan.refused.push(pod.uid.0.to_string());
+                plan.writes.extend(self.keep_claim(pod, claim, why)?);
+                self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
             }
             Choice::Wait(why) => self.refuse(now, pod, why, claim.is_some(), plan),
         }

@@ -112,9 +112,15 @@ impl<W: Workload> Planner<W> {
         plan: &mut Plan<W>,
     ) -> Result<(), Fault> {
         let first = &members[0];
-        let mut choice = self.choose_gang(members, None)?;
-        if let Ok(hosts) = choice {
-            choice = self.avoiding_failures(members, hosts)?;
+        let choose = |planner: &mut Self| match planner.choose_gang(members, None)? {
+            Ok(hosts) => planner.avoiding_failures(members, hosts),
+            refusal => Ok(refusal),
+        };
+        let mut choice = choose(self)?;
+        if let Ok(hosts) = &choice
+            && let Some(Ok(others)) = self.spare_lower_claims(first, hosts, choose)?
+        {
+            choice = Ok(others);
         }
         let hosts = match choice {
             Ok(hosts) => hosts,

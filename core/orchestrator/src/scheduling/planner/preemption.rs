@@ -7,7 +7,7 @@
 
 use super::{
     Planner, Write,
-    claims::{Basis, Claim},
+    claims::Claim,
     decisions::{Choice, with_reason},
     restraints::closed,
     with_host,
@@ -35,8 +35,7 @@ impl<W: Workload> Planner<W> {
                 let claim = Claim {
                     host: note.host,
                     priority: pod.priority,
-                    basis: Basis::Firm,
-                    is_contested: true,
+                    is_firm: true,
                     yields_to: note.yields_to,
                 };
                 self.claims.insert(uid, claim);
@@ -46,11 +45,11 @@ impl<W: Workload> Planner<W> {
 
     /// Wakes the preemptors of `host`, and frees the room of their loose claims.
     pub(super) fn reopen_claims(&mut self, host: &str) {
-        for uid in self.claims.on(host) {
+        for (uid, claim) in self.claims.on(host) {
             self.backlog.wake(uid);
-        }
-        for uid in self.claims.contest(host, |it| !it.is_firm()) {
-            if let Some(room) = self.rooms.free(&Use::Claimed.uid(&uid)) {
+            if !claim.is_firm
+                && let Some(room) = self.rooms.free(&Use::Claimed.uid(uid))
+            {
                 self.backlog
                     .event(&Event::PodRemoved(room.pod), host, &*self.rooms.scheduler);
             }
@@ -59,51 +58,67 @@ impl<W: Workload> Planner<W> {
 
     /// Wakes the preemptors whose room on `host` may have gone to `pod`, which did not see them.
     pub(super) fn wake_lower_claims(&mut self, pod: &PodInfo, host: &str) {
-        for uid in self.claims.contest(host, |it| it.priority < pod.priority) {
-            self.backlog.wake(&uid);
+        for (uid, claim) in self.claims.on(host) {
+            if claim.priority < pod.priority {
+                self.backlog.wake(uid);
+            }
         }
     }
 
     /// Ends the claims on a host that is about to leave the snapshot.
     pub(super) fn end_claims(&mut self, host: &str) {
-        for uid in Vec::from_iter(self.claims.on(host).cloned()) {
+        for uid in Vec::from_iter(self.claims.on(host).map(|(uid, _)| uid.clone())) {
             self.claims.remove(&uid);
-            self.rooms.free(&Use::Claimed.uid(&uid));
             self.backlog.reconsider(&uid);
+            if let Some(room) = self.rooms.free(&Use::Claimed.uid(&uid)) {
+                self.notify(&Event::PodRemoved(room.pod), host);
+            }
         }
     }
 
-    /// Prepares the snapshot for an attempt of `pod`.
-    pub(super) fn show_claims_to(&mut self, pod: &PodInfo) {
-        for (uid, is_shown) in self.claims.show_from(pod.priority) {
+    /// Leaves the claims of `priority` and above in the snapshot, and no others.
+    pub(super) fn show_claims_from(&mut self, priority: i32) {
+        for (uid, is_shown) in self.claims.show_from(priority) {
             self.rooms.set_shown(&Use::Claimed.uid(uid), is_shown);
         }
     }
 
-    /// Returns whether `pod` keeps its `claim` and gets no further victims, although it was refused
-    /// for `why`. The rule is that of kube-scheduler's `PodEligibleToPreemptOthers`.
-    pub(super) fn is_worth_waiting(&self, pod: &PodInfo, claim: &Claim, why: &Rejection) -> bool {
-        let Some(node) = self.rooms.cluster.node(&claim.host) else {
-            return false;
+    /// Lets `pod` `choose` again beside all claims, if it has chosen `hosts` with a firm one that it
+    /// did not see. Taking that room may cost further victims, so it is the last choice.
+    pub(super) fn spare_lower_claims<T>(
+        &mut self,
+        pod: &PodInfo,
+        hosts: &[String],
+        choose: impl FnOnce(&mut Self) -> Result<T, Fault>,
+    ) -> Result<Option<T>, Fault> {
+        let is_unseen = |(_, claim): (_, &Claim)| claim.is_firm && claim.priority < pod.priority;
+        if !hosts.iter().any(|host| self.claims.on(host).any(is_unseen)) {
+            return Ok(None);
+        }
+
+        self.show_claims_from(i32::MIN);
+        let choice = choose(self);
+        self.show_claims_from(pod.priority);
+        choice.map(Some)
+    }
+
+    /// Asks the scheduler about a workload that has no claim.
+    pub(super) fn choose_without_claim(&mut self, pod: &Arc<PodInfo>) -> Result<Choice, Fault> {
+        let choice = self.choose_with_care(pod, None)?;
+        let Choice::Bind(host) = &choice else {
+            return Ok(choice);
         };
-        let is_leaving = |uid| {
-            self.rooms.get(uid).is_some_and(|room| {
-                matches!(room.usage, Use::Stopping(_)) && room.pod.priority < pod.priority
-            })
-        };
-        let has_leaving_runs = match &claim.basis {
-            // The preemptors of a host may start in the room of each other's victims.
-            Basis::Firm => {
-                let pods = self.rooms.cluster.pods(node).iter();
-                pods.filter(|it| it.ending).any(|it| is_leaving(&it.uid))
-            }
-            Basis::Loose(awaited) => awaited.iter().any(is_leaving),
-        };
-        let has_lost_room = claim.is_contested && !self.rooms.holds_without_lower(pod, node);
-        has_leaving_runs && !has_lost_room && self.hosts_that_may_clear(why).contains(node)
+        let again = |planner: &mut Self| planner.choose_with_care(pod, None);
+        match self.spare_lower_claims(pod, std::slice::from_ref(host), again)? {
+            Some(other @ Choice::Bind(_)) => Ok(other),
+            _ => Ok(choice),
+        }
     }
 
     /// Asks the scheduler about a workload that has had `claim` until this attempt.
+    ///
+    /// It gets no further victims as long as its host would hold it once the runs that are stopping
+    /// there have gone. Otherwise it is ordinary work again.
     pub(super) fn choose_with_claim(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -113,18 +128,62 @@ impl<W: Workload> Planner<W> {
             return Ok(choice);
         }
         let view = self.view_of_preemptor(pod, claim);
-        match self.choose_with_care(pod, view.as_ref())? {
-            // Its claim is hopeless, so it is ordinary work again.
-            Choice::Wait(_) if view.is_some() => self.choose_with_care(pod, None),
-            choice => Ok(choice),
+        let choice = self.choose_with_care(pod, view.as_ref())?;
+        match &choice {
+            Choice::Bind(_) => return Ok(choice),
+            Choice::Preempt(host, victims, why) => {
+                // A scheduler need not look at all hosts, or choose the same one twice.
+                let is_confirmed =
+                    *host == claim.host && victims.iter().all(|it| self.is_leaving(it, pod));
+                if is_confirmed || self.fits_after_stops(pod, &claim.host, view.as_ref())? {
+                    return Ok(Choice::KeepClaim(claim.clone(), why.clone()));
+                }
+            }
+            Choice::KeepClaim(..) | Choice::Wait(_) => {}
         }
+        match view {
+            Some(_) => self.choose_without_claim(pod),
+            None => Ok(choice),
+        }
+    }
+
+    /// Returns whether `host` would hold `pod` without the runs that are stopping there.
+    fn fits_after_stops(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        host: &str,
+        view: Option<&Snapshot>,
+    ) -> Result<bool, Fault> {
+        let now = view.unwrap_or(&self.rooms.cluster);
+        let Some(node) = now.node(host) else {
+            return Ok(false);
+        };
+        let mut later = None;
+        for run in now.pods(node) {
+            if self.is_leaving(&run.uid, pod) {
+                let later = later.get_or_insert_with(|| now.fork());
+                later.remove_pod(&run.uid, node);
+            }
+        }
+        if later.is_none() {
+            return Ok(false);
+        }
+        let choice = self.choose_with_care(pod, later.as_ref())?;
+        Ok(matches!(choice, Choice::Bind(_)))
+    }
+
+    /// Returns whether `room` is that of a stopping run for which `pod` may wait.
+    fn is_leaving(&self, room: &PodUid, pod: &PodInfo) -> bool {
+        self.rooms.get(room).is_some_and(|room| {
+            matches!(room.usage, Use::Stopping(_)) && room.pod.priority < pod.priority
+        })
     }
 
     /// Returns the cluster as a preemptor sees it, if that differs. Room is on its way for the
     /// preemptor, so it does not risk a run as the trial of another host.
     fn view_of_preemptor(&self, pod: &PodInfo, claim: &Claim) -> Option<Snapshot> {
         let mut view = None;
-        let rivals = self.claims.on(&claim.host);
+        let rivals = self.claims.on(&claim.host).map(|(uid, _)| uid);
         let behind = rivals.filter(|rival| self.is_behind(rival, pod, claim));
         for room in behind.filter_map(|uid| self.rooms.get(&Use::Claimed.uid(uid))) {
             let view = view.get_or_insert_with(|| self.rooms.cluster.fork());
@@ -145,20 +204,20 @@ impl<W: Workload> Planner<W> {
     fn is_behind(&self, rival: &PodUid, pod: &PodInfo, claim: &Claim) -> bool {
         let age = |uid| (self.known[uid].record.kv.created, uid);
         self.claims.get(rival).is_some_and(|other| {
-            claim.is_firm()
+            claim.is_firm
                 && other.priority == pod.priority
-                && (!other.is_firm() || age(rival) > age(&pod.uid))
+                && (!other.is_firm || age(rival) > age(&pod.uid))
         })
     }
 
     /// Lets `pod` keep its `claim` without asking the scheduler, if a like preemptor ahead of it has
-    /// just had to. Each victim that stops wakes all preemptors of its host, and few can win.
+    /// just had to. Each victim that stops wakes all preemptors of its host, and few can win. A
+    /// claim that has lost its room thus lasts until the one ahead of it has ended.
     fn repeat_wait(&self, pod: &PodInfo, claim: &Claim) -> Option<Choice> {
         let (earlier, why) = self.claims.last_waits.get(&claim.host)?;
-        let must_wait = !self.is_behind(earlier, pod, claim)
-            && self.backlog.is_no_easier(&pod.uid, earlier)
-            && self.is_worth_waiting(pod, claim, why);
-        must_wait.then(|| Choice::Preempt(claim.host.clone(), vec![], why.clone()))
+        let must_wait =
+            !self.is_behind(earlier, pod, claim) && self.backlog.is_no_easier(&pod.uid, earlier);
+        must_wait.then(|| Choice::KeepClaim(claim.clone(), why.clone()))
     }
 
     /// Gives `pod` a new claim, which is firm if it stops a run or its room `is_promised` already.
@@ -170,12 +229,11 @@ impl<W: Workload> Planner<W> {
         victims: &[PodUid],
         is_promised: bool,
     ) -> Result<Option<Write<W>>, Fault> {
-        let mut awaited = vec![];
         let mut unbound = vec![];
         let mut may_fit_now = false;
         let mut bytes = 0;
         for victim in victims {
-            // The rest follow once these have stopped.
+            // The rest follow with its next attempt.
             if unbound.len() >= MAX_VICTIMS || bytes >= MAX_VICTIM_BYTES {
                 break;
             }
@@ -183,7 +241,6 @@ impl<W: Workload> Planner<W> {
                 continue;
             };
             let owner = room.owner.clone();
-            awaited.push(Use::Stopping(host.clone()).uid(&owner));
             match room.usage {
                 Use::Bound => {
                     let record = &self.known[&owner].record;
@@ -201,16 +258,10 @@ impl<W: Workload> Planner<W> {
             }
         }
 
-        let basis = if is_promised || !unbound.is_empty() {
-            Basis::Firm
-        } else {
-            Basis::Loose(awaited)
-        };
         let claim = Claim {
             host: host.clone(),
             priority: pod.priority,
-            basis,
-            is_contested: false,
+            is_firm: is_promised || !unbound.is_empty(),
             yields_to: self.shown_reservation(),
         };
         self.hold(pod, claim)?;
@@ -237,7 +288,10 @@ impl<W: Workload> Planner<W> {
         &mut self,
         pod: &Arc<PodInfo>,
         claim: Claim,
+        why: Rejection,
     ) -> Result<Option<Write<W>>, Fault> {
+        let wait = (pod.uid.clone(), why);
+        self.claims.last_waits.insert(claim.host.clone(), wait);
         let reason = reason(&claim.host);
         // An update may have changed it since the victims were chosen.
         let priority = pod.priority;

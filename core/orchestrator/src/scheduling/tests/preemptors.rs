@@ -201,6 +201,96 @@ async fn preemptors_of_one_host_start_by_age_whatever_their_queues() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn higher_priority_takes_claimed_room_only_if_it_finds_no_other() {
+    for gang in [None, Some("pair".to_owned())] {
+        let running = [
+            running_on("usable", -1, job(5_000, 1)),
+            running_on("usable", -1, job(5_000, 1)),
+            running_on("second", 0, job(7_000, 1)),
+        ];
+        let pool = pool_with_queues(&running, Duration::MAX).await;
+        pool.add_host("second", "jobs", CAPACITY).await;
+        submit(&pool, 3, urgent("default", CAPACITY, 1)).await;
+        pool.delete(0).await;
+
+        let highest = Job {
+            priority: 2,
+            gang,
+            ..job(1_000, 1)
+        };
+        submit(&pool, 4, highest.clone()).await;
+        submit(&pool, 5, highest).await;
+        pool.delete(1).await;
+        assert_eq!(pool.bound().await, [2, 3, 4, 5]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_chooses_other_victims_when_the_stopping_runs_no_longer_suffice() {
+    for change in ["smaller host", "stuck victim", "larger request"] {
+        let running = [
+            running_on("usable", -1, job(3_000, 1)),
+            running_on("usable", -1, job(3_000, 1)),
+            running_on("usable", 5, job(4_000, 1)),
+            running_on("second", 0, job(CAPACITY, 1)),
+        ];
+        let pool = pool_with_queues(&running, Duration::MAX).await;
+        pool.add_host("second", "jobs", CAPACITY).await;
+        submit(&pool, 4, urgent("default", 6_000, 1)).await;
+        assert_eq!(pool.bound().await, [2, 3]);
+
+        match change {
+            "smaller host" => pool.resize_host("usable", 8_000).await,
+            "stuck victim" => pool.edit(0, |job| job.is_stuck = true).await,
+            _ => pool.edit(4, |job| job.cpu = 8_000).await,
+        }
+        assert_eq!(pool.bound().await, [2], "{change}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_that_has_lost_its_room_takes_a_trial_before_another_victim() {
+    let running = [
+        running_on("usable", -1, job(CAPACITY, 1)),
+        running_on("second", 0, job(CAPACITY, 1)),
+    ];
+    let pool = pool_with_queues(&running, Duration::MAX).await;
+    pool.add_host("second", "jobs", CAPACITY).await;
+    pool.restrain("sick", false);
+    pool.bound().await;
+    pool.add_host("sick", "jobs", CAPACITY).await;
+    submit(&pool, 2, urgent("default", CAPACITY, 1)).await;
+    pool.edit(0, |job| job.pool = Some("nowhere".to_owned()))
+        .await;
+    pool.bound().await;
+    pool.restrain("sick", true);
+    assert_eq!(pool.bound().await, [1]);
+
+    pool.edit(0, |job| job.is_stuck = true).await;
+    assert_eq!(pool.bound().await, [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_on_a_removed_host_no_longer_repels_other_work() {
+    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
+    pool.add_host("small", "jobs", 1_000).await;
+    let preemptor = Job {
+        label: "preemptor".to_owned(),
+        ..urgent("default", CAPACITY, 1)
+    };
+    submit(&pool, 1, preemptor).await;
+    let repelled = Job {
+        apart_from: Some("preemptor".to_owned()),
+        ..job(500, 1)
+    };
+    submit(&pool, 2, repelled).await;
+    assert!(pool.bound().await.is_empty());
+
+    pool.remove_host("usable").await;
+    assert_eq!(pool.bound().await, [2]);
+}
+
 /// Creates, deletes or stops one job, or changes a host.
 async fn disturb(pool: &Pool, rng: &mut Rng, queues: &[&str]) {
     let number = rng.below(14) as usize;
