@@ -1,6 +1,8 @@
 //! Turns the scheduler's decision about one workload into reserved room and writes.
 
-use super::{Known, Plan, Planner, Write, claims::Claim, gangs::INCOMPLETE, with_host};
+use super::{
+    Known, Plan, Planner, Write, claims::Claim, gangs::INCOMPLETE, restraints::closed, with_host,
+};
 use crate::{
     Record, Workload,
     scheduling::{
@@ -242,6 +244,19 @@ impl<W: Workload> Planner<W> {
             ),
             _ => Err(invalid()),
         }
+    }
+
+    /// Asks the scheduler as if `pod` had no room, and all hosts but `host` were closed.
+    pub(super) fn choose_only(&mut self, pod: &Arc<PodInfo>, host: &str) -> Result<Choice, Fault> {
+        let cluster = &self.rooms.cluster;
+        let mut variant = cluster.fork();
+        for node in cluster.nodes().iter() {
+            match cluster.info(node) {
+                Some(info) if *info.name != *host => _ = variant.set_node(closed(info)),
+                _ => drop(variant.remove_pod(&pod.uid, node)),
+            }
+        }
+        self.choose(pod, Some(&variant))
     }
 
     pub(super) fn bind(

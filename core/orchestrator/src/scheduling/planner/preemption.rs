@@ -118,7 +118,8 @@ impl<W: Workload> Planner<W> {
     /// Asks the scheduler about a workload that has had `claim` until this attempt.
     ///
     /// It gets no further victims as long as its host would hold it once the runs that are stopping
-    /// there have gone. Otherwise it is ordinary work again.
+    /// there have gone. With a firm claim it seeks further ones there first. If that fails too, it
+    /// is ordinary work again.
     pub(super) fn choose_with_claim(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -137,6 +138,11 @@ impl<W: Workload> Planner<W> {
                     *host == claim.host && victims.iter().all(|it| self.is_leaving(it, pod));
                 if is_confirmed || self.fits_after_stops(pod, &claim.host, view.as_ref())? {
                     return Ok(Choice::KeepClaim(claim.clone(), why.clone()));
+                }
+                if claim.is_firm
+                    && let Choice::Preempt(own, victims, _) = self.choose_only(pod, &claim.host)?
+                {
+                    return Ok(Choice::Preempt(own, victims, why.clone()));
                 }
             }
             Choice::KeepClaim(..) | Choice::Wait(_) => {}

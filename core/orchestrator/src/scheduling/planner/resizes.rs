@@ -1,6 +1,6 @@
 //! Finds other room for a workload on the host that it must keep. It preempts nothing.
 
-use super::{Plan, Planner, decisions::Choice, restraints::closed};
+use super::{Plan, Planner, decisions::Choice};
 use crate::{
     Workload,
     scheduling::{Fault, affinity::PLUGIN, rooms::Use},
@@ -23,7 +23,7 @@ impl<W: Workload> Planner<W> {
             Some(info) if info.allocatable.pods == 0 => "takes no further work now",
             // Checking this first spares most attempts a copy of the snapshot.
             Some(_) if !self.rooms.holds_instead(pod, &pod.uid) => "lacks room for its requests",
-            Some(_) => match self.choose_own_host(pod, &host)? {
+            Some(_) => match self.choose_only(pod, &host)? {
                 Choice::Bind(chosen) if chosen == host => {
                     plan.writes.push(self.bind(pod, Use::Claimed, host, &[])?);
                     return Ok(());
@@ -40,18 +40,5 @@ impl<W: Workload> Planner<W> {
         plan.refused.push(pod.uid.0.to_string());
         plan.writes.extend(self.explain(&pod.uid, &[reason]));
         Ok(())
-    }
-
-    /// Asks the scheduler as if the workload had no room, and all other hosts were closed.
-    fn choose_own_host(&mut self, pod: &Arc<PodInfo>, host: &str) -> Result<Choice, Fault> {
-        let cluster = &self.rooms.cluster;
-        let mut variant = cluster.fork();
-        for node in cluster.nodes().iter() {
-            match cluster.info(node) {
-                Some(info) if *info.name != *host => _ = variant.set_node(closed(info)),
-                _ => drop(variant.remove_pod(&pod.uid, node)),
-            }
-        }
-        self.choose(pod, Some(&variant))
     }
 }

@@ -291,6 +291,34 @@ async fn claim_on_a_removed_host_no_longer_repels_other_work() {
     assert_eq!(pool.bound().await, [2]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn preemptors_with_more_victims_than_one_write_holds_empty_one_host_each() {
+    // The scheduler looks for victims on at most 100 of them.
+    const HOSTS: usize = 110;
+    const RUNS_PER_HOST: usize = 125;
+    const PREEMPTORS: usize = 4;
+    let pool = pool_with_queues(&[], Duration::MAX).await;
+    pool.remove_host("usable").await;
+    let small = patient(CAPACITY / RUNS_PER_HOST as i64);
+    for host in 0..HOSTS {
+        pool.add_host(&host.to_string(), "jobs", CAPACITY).await;
+        let run = running_on(&host.to_string(), 0, small.clone());
+        for number in host * RUNS_PER_HOST..(host + 1) * RUNS_PER_HOST {
+            pool.jobs.create(&number.to_string(), &run).await.unwrap();
+        }
+    }
+    let runs = pool.bound().await.len();
+
+    for number in runs..runs + PREEMPTORS {
+        let preemptor = urgent("default", CAPACITY, 1);
+        pool.jobs
+            .create(&number.to_string(), &preemptor)
+            .await
+            .unwrap();
+    }
+    assert_eq!(runs - pool.bound().await.len(), PREEMPTORS * RUNS_PER_HOST);
+}
+
 /// Creates, deletes or stops one job, or changes a host.
 async fn disturb(pool: &Pool, rng: &mut Rng, queues: &[&str]) {
     let number = rng.below(14) as usize;
