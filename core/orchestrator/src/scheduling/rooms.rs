@@ -297,7 +297,9 @@ impl Rooms {
         if std::mem::replace(&mut room.is_shown, true) {
             return;
         }
-        let (pod, node) = (&room.pod, room.node);
+
+        let pod = &room.pod;
+        let node = room.node;
         let reserve = || self.scheduler.reserve(pod, node, &mut self.cluster);
         room.fault = guarded("the scheduler", reserve).err().map(Box::new);
         if let Some(cause) = &room.fault {

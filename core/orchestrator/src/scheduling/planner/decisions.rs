@@ -97,26 +97,34 @@ impl<W: Workload> Planner<W> {
                 // room out of its queue's turn.
                 let has_collected_room = self.has_reserved(&pod.uid, &host)
                     && !victims.iter().any(|it| self.rooms.is_as_large(it, pod));
-                self.placed(&pod.uid);
-                let cluster = &self.rooms.cluster;
-                self.backlog.refused(now, &pod.uid, &why, true, cluster);
-                plan.refused.push(pod.uid.0.to_string());
+                self.park_preemptor(now, &pod.uid, &why, plan);
                 let was_firm = claim.is_some_and(|it| it.is_firm && it.host == host);
                 let is_promised = was_firm || has_collected_room;
                 plan.writes
                     .extend(self.claim(pod, host, &victims, is_promised)?);
             }
             Choice::KeepClaim(claim, why) => {
-                self.placed(&pod.uid);
-                let cluster = &self.rooms.cluster;
-                self.backlog.refused(now, &pod.uid, &why, true, cluster);
-                plan.refused.push(pod.uid.0.to_string());
+                self.park_preemptor(now, &pod.uid, &why, plan);
                 plan.writes.extend(self.keep_claim(pod, claim, why)?);
                 self.backlog.wake_next_fitting(&pod.uid, &self.rooms);
             }
             Choice::Wait(why) => self.refuse(now, pod, why, claim.is_some(), plan),
         }
         Ok(())
+    }
+
+    /// Parks a workload that has found room which other runs still take.
+    fn park_preemptor(
+        &mut self,
+        now: MonotonicTime,
+        uid: &PodUid,
+        why: &Rejection,
+        plan: &mut Plan<W>,
+    ) {
+        self.placed(uid);
+        let cluster = &self.rooms.cluster;
+        self.backlog.refused(now, uid, why, true, cluster);
+        plan.refused.push(uid.0.to_string());
     }
 
     /// Parks a workload or a gang that fits nowhere. Its message `is_stale` if it had a claim.

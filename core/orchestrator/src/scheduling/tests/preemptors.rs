@@ -11,8 +11,8 @@ use luthier_sched::PodUid;
 use luthier_store::Delete;
 use std::collections::BTreeMap;
 
-/// Returns a pool in which job 4 waits for jobs 2 and 3 on `second`, and the larger job 5 for jobs 0
-/// and 1 on `usable`.
+/// Returns a pool in which job 4 waits for jobs 2 and 3 on `second`, and the larger job 5 for
+/// jobs 0 and 1 on `usable`.
 async fn pool_with_two_preemptors() -> Pool {
     let running = [
         running_on("usable", 0, job(5_000, 1)),
