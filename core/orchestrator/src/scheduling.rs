@@ -31,7 +31,7 @@ use super::{Mirror, Record};
 use async_trait::async_trait;
 use futures::{
     FutureExt, StreamExt,
-    future::{BoxFuture, Shared, join_all},
+    future::{BoxFuture, Shared, join, join_all},
     stream::BoxStream,
 };
 use luthier_core::{Cache, ControlLoop, CounterFamily, Ctx, Delta, MetricRecorder, Next, Sources};
@@ -299,7 +299,7 @@ impl<W: Workload, H: Host> SchedulingLoop<W, H> {
 
     /// Stores changed notes. Scheduling goes on after a failure, since only a successor needs them.
     async fn save_notes(&self, env: &Env) {
-        let Some(txn) = lock(&self.state).planner.unsaved.begin_save(env.now()) else {
+        let Some(txn) = lock(&self.state).planner.begin_save(env.now()) else {
             return;
         };
         match self.workloads.store.txn(txn).await {
@@ -536,7 +536,6 @@ impl<W: Workload, H: Host> ControlLoop for SchedulingLoop<W, H> {
             yield_now().await;
         }
         lock(&self.state).planner.caught_up(cx.env.now());
-        self.save_notes(&cx.env).await;
 
         let now = cx.env.now();
         let mut progress = self.plan(&cx.env, now);
@@ -545,9 +544,12 @@ impl<W: Workload, H: Host> ControlLoop for SchedulingLoop<W, H> {
                 yield_now().await;
                 progress = self.plan(&cx.env, now);
             }
-            self.settle(&cx.env).await?;
+            // Sent together, the notes and the writes of the plan can share a commit.
+            let ((), settled) = join(self.save_notes(&cx.env), self.settle(&cx.env)).await;
+            settled?;
             return Ok(Next::After(Duration::ZERO));
         }
+        self.save_notes(&cx.env).await;
         let idle = lock(&self.state).planner.idle(cx.env.now());
         Ok(idle.map_or(Next::Done, Next::After))
     }

@@ -11,7 +11,7 @@ const PREFIX: &str = "fleet/scheduler/";
 const TIMERS: &str = "fleet/scheduler/timers";
 /// The prefix of the labels of each host that is live or has runs.
 const LABELS: &str = "fleet/scheduler/labels/";
-/// The prefix of the firm claim of each preemptor.
+/// The prefix of the last firm claim of each waiting workload.
 const CLAIMS: &str = "fleet/scheduler/claims/";
 /// The number of keys in one request. The labels of a host can have 32 KiB.
 const MAX_REQUEST_KEYS: usize = 32;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 const TICKS_PER_LIMIT: u32 = 10;
-/// The delay of a term's first tick too, which lets the leader reserve before it stores anything.
+/// The delay of a term's first tick too, which lets the leader try the waiting work before it.
 const MIN_TICK: Duration = Duration::from_secs(5);
 const MAX_TICK: Duration = Duration::from_secs(60);
 /// The duration of a first reservation if the limit is shorter.
@@ -70,8 +70,6 @@ pub(super) struct Tick {
     /// Whether workloads may reserve that could not before.
     pub(super) has_new_candidates: bool,
     pub(super) has_lapsed: bool,
-    /// The timers, if they must be stored.
-    pub(super) changed: Option<Timers>,
 }
 
 impl Overtaking {
@@ -161,7 +159,7 @@ impl Overtaking {
             || self.youngest > timers.overdue
             || !timers.ageing.is_empty()
             || timers.reservation.is_some();
-        (is_running || *timers != self.stored).then_some(self.next_tick)
+        is_running.then_some(self.next_tick)
     }
 
     /// Advances the timers if a tick is due. They stop when no workload waits.
@@ -180,13 +178,19 @@ impl Overtaking {
         let has_new_overdue = self.age(step);
         let has_lapsed = self.run_down_reservation(step);
         let was_paused = std::mem::replace(&mut self.is_paused, has_lapsed);
-        let has_changed = self.timers != self.stored;
-        self.stored.clone_from(&self.timers);
         Tick {
             has_new_candidates: has_new_overdue || was_paused,
             has_lapsed,
-            changed: has_changed.then(|| self.timers.clone()),
         }
+    }
+
+    /// Returns the timers if they have changed since the last call, and so must be stored.
+    pub(super) fn take_change(&mut self) -> Option<&Timers> {
+        if self.timers == self.stored {
+            return None;
+        }
+        self.stored.clone_from(&self.timers);
+        Some(&self.stored)
     }
 
     /// Returns whether more workloads have become overdue.

@@ -8,6 +8,7 @@ mod preemption;
 mod reservations;
 mod resizes;
 mod restraints;
+mod trades;
 mod workloads;
 
 pub(crate) use restraints::Restraint;
@@ -27,7 +28,7 @@ use labels::Labels;
 use luthier_core::Delta;
 use luthier_env::{HashMap, HashSet, MonotonicTime};
 use luthier_sched::{Event, NodeInfo, PodInfo, PodUid, Resources, Scheduler};
-use luthier_store::Revision;
+use luthier_store::{Revision, Txn};
 use reservations::Reserved;
 use restraints::Restraints;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -158,10 +159,18 @@ impl<W: Workload> Planner<W> {
         if std::mem::take(&mut self.is_resuming) {
             self.resume_claims();
         }
-        self.claims.note(&mut self.unsaved);
         if std::mem::take(&mut self.is_renewal_due) {
             self.renew_reservation(now);
         }
+    }
+
+    /// Returns the write of the notes that is due, with all decisions so far.
+    pub(super) fn begin_save(&mut self, now: MonotonicTime) -> Option<Txn> {
+        self.claims.note(&mut self.unsaved);
+        if let Some(timers) = self.overtaking.take_change() {
+            self.unsaved.set_timers(timers);
+        }
+        self.unsaved.begin_save(now)
     }
 
     pub(super) fn host_changed<H: Host>(&mut self, now: MonotonicTime, delta: Delta<Record<H>>) {
@@ -375,7 +384,7 @@ impl<W: Workload> Planner<W> {
     fn dequeue(&mut self, uid: &PodUid) {
         self.backlog.remove(uid);
         self.end_reservation_of(uid);
-        self.claims.remove(uid);
+        self.claims.forget(uid);
         self.release(&Use::Claimed.uid(uid));
     }
 

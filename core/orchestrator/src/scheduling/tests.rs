@@ -352,7 +352,7 @@ fn supervise(planner: &mut Planner<Job>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mass_preemption_gives_each_the_room_of_its_victim_in_few_attempts() {
+async fn mass_preemption_binds_by_age_in_few_attempts_for_each_victim() {
     const HOSTS: usize = 200;
     let pool = Pool::start_with(&vec![job(CAPACITY, 1); HOSTS], supervise).await;
     for number in 1..HOSTS {
@@ -365,23 +365,16 @@ async fn mass_preemption_gives_each_the_room_of_its_victim_in_few_attempts() {
         priority: 1,
         ..job(CAPACITY, 1)
     };
-    let mut running = pool.bound().await;
-    let mut preemptors = vec![0; HOSTS];
     for number in HOSTS..2 * HOSTS {
         let name = format!("{number:04}");
         pool.jobs.create(&name, &urgent).await.unwrap();
-        let spared = pool.bound().await;
-        let victim = running.iter().find(|it| !spared.contains(it)).unwrap();
-        preemptors[*victim] = number;
-        running = spared;
+        pool.bound().await;
     }
-    assert!(running.is_empty());
+    assert!(pool.bound().await.is_empty());
 
-    for (victim, preemptor) in preemptors.into_iter().enumerate() {
-        pool.delete(victim).await;
-        running.push(preemptor);
-        running.sort_unstable();
-        assert_eq!(pool.bound().await, running);
+    for number in 0..HOSTS {
+        pool.delete(number).await;
+        assert_eq!(pool.bound().await, Vec::from_iter(HOSTS..=HOSTS + number));
     }
     let attempts = pool.attempts.load(Relaxed) / HOSTS;
     assert!(attempts < 60, "{attempts}");

@@ -10,8 +10,8 @@ pub(super) struct Claims {
     by_priority: BTreeSet<(i32, PodUid)>,
     /// The lowest priority whose claims are in the snapshot.
     shown_from: i32,
-    /// The firm claims, as the notes have them.
-    noted: BTreeMap<PodUid, FirmClaim>,
+    /// The last firm claim of each workload that still waits, even if it has had to give that up.
+    promises: BTreeMap<PodUid, FirmClaim>,
     /// The workloads whose note may be out of date.
     changed: BTreeSet<PodUid>,
     /// The last preemptor of each host that has to go on waiting, with the reason, until any room
@@ -23,7 +23,8 @@ pub(super) struct Claims {
 pub(super) struct Claim {
     pub(super) host: String,
     pub(super) priority: i32,
-    /// Whether a run was stopped for it, or room was collected for it under a reservation.
+    /// Whether a run was stopped for it on that host, or room was collected for it there under a
+    /// reservation.
     pub(super) is_firm: bool,
     /// The reservation for which the choice of its victims has left room.
     pub(super) yields_to: Option<ReservedFor>,
@@ -31,14 +32,14 @@ pub(super) struct Claim {
 
 impl Claims {
     /// Begins with the notes of the last leader. The claims themselves follow with `insert`.
-    pub(super) fn new(noted: BTreeMap<PodUid, FirmClaim>) -> Self {
+    pub(super) fn new(promises: BTreeMap<PodUid, FirmClaim>) -> Self {
         Self {
             all: BTreeMap::new(),
             by_host: BTreeMap::new(),
             by_priority: BTreeSet::new(),
             shown_from: i32::MIN,
-            changed: noted.keys().cloned().collect(),
-            noted,
+            promises,
+            changed: BTreeSet::new(),
             last_waits: BTreeMap::new(),
         }
     }
@@ -49,7 +50,14 @@ impl Claims {
         on_host.insert(uid.clone());
         self.by_priority.insert((claim.priority, uid.clone()));
         if claim.is_firm {
-            self.changed.insert(uid.clone());
+            let promise = FirmClaim {
+                host: claim.host.clone(),
+                yields_to: claim.yields_to.clone(),
+            };
+            if self.promises.get(&uid) != Some(&promise) {
+                self.promises.insert(uid.clone(), promise);
+                self.changed.insert(uid.clone());
+            }
         }
         self.all.insert(uid, claim);
     }
@@ -57,9 +65,6 @@ impl Claims {
     pub(super) fn remove(&mut self, uid: &PodUid) -> Option<Claim> {
         let claim = self.all.remove(uid)?;
         self.by_priority.remove(&(claim.priority, uid.clone()));
-        if claim.is_firm {
-            self.changed.insert(uid.clone());
-        }
         if let Some(on_host) = self.by_host.get_mut(&claim.host) {
             on_host.remove(uid);
             if on_host.is_empty() {
@@ -67,6 +72,14 @@ impl Claims {
             }
         }
         Some(claim)
+    }
+
+    /// Ends the claim of a workload, and its promise too.
+    pub(super) fn forget(&mut self, uid: &PodUid) {
+        self.remove(uid);
+        if self.promises.remove(uid).is_some() {
+            self.changed.insert(uid.clone());
+        }
     }
 
     pub(super) fn get(&self, uid: &PodUid) -> Option<&Claim> {
@@ -88,26 +101,14 @@ impl Claims {
         concerned.map(move |(_, uid)| (uid, priority < former))
     }
 
-    pub(super) fn noted(&self) -> &BTreeMap<PodUid, FirmClaim> {
-        &self.noted
+    pub(super) fn promises(&self) -> &BTreeMap<PodUid, FirmClaim> {
+        &self.promises
     }
 
-    /// Brings the notes up to date with the firm claims.
+    /// Brings the notes up to date with the promises.
     pub(super) fn note(&mut self, unsaved: &mut Unsaved) {
         for uid in std::mem::take(&mut self.changed) {
-            let claim = self.all.get(&uid).filter(|claim| claim.is_firm);
-            let note = claim.map(|claim| FirmClaim {
-                host: claim.host.clone(),
-                yields_to: claim.yields_to.clone(),
-            });
-            if self.noted.get(&uid) == note.as_ref() {
-                continue;
-            }
-            unsaved.set_claim(&uid.0, note.as_ref());
-            match note {
-                Some(note) => self.noted.insert(uid, note),
-                None => self.noted.remove(&uid),
-            };
+            unsaved.set_claim(&uid.0, self.promises.get(&uid));
         }
     }
 }

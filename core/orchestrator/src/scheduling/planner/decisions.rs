@@ -76,10 +76,14 @@ impl<W: Workload> Planner<W> {
         }
 
         let is_moving = known.record.host().is_some();
-        let choice = match &claim {
-            Some(claim) => self.choose_with_claim(pod, claim)?,
-            None => self.choose_without_claim(pod)?,
-        };
+        let choice = self.choose_beside_claims(pod, claim.as_ref())?;
+        if let (Choice::Bind(host), Some(claim)) = (&choice, &claim)
+            && *host == claim.host
+            && self.trade_with_elder(pod, claim)?
+        {
+            self.backlog.defer(&pod.uid);
+            return Ok(());
+        }
         if matches!(choice, Choice::Bind(_) | Choice::Preempt(..)) {
             self.backlog.wake_next(&pod.uid);
         }
@@ -98,10 +102,8 @@ impl<W: Workload> Planner<W> {
                 let has_collected_room = self.has_reserved(&pod.uid, &host)
                     && !victims.iter().any(|it| self.rooms.is_as_large(it, pod));
                 self.park_preemptor(now, &pod.uid, &why, plan);
-                let was_firm = claim.is_some_and(|it| it.is_firm && it.host == host);
-                let is_promised = was_firm || has_collected_room;
                 plan.writes
-                    .extend(self.claim(pod, host, &victims, is_promised)?);
+                    .extend(self.claim(pod, host, &victims, has_collected_room)?);
             }
             Choice::KeepClaim(claim, why) => {
                 self.park_preemptor(now, &pod.uid, &why, plan);

@@ -26,10 +26,12 @@ const MAX_VICTIM_BYTES: usize = 1 << 20;
 impl<W: Workload> Planner<W> {
     /// Takes over the firm claims of the last leader. All its changes must have been applied.
     pub(super) fn resume_claims(&mut self) {
-        for (uid, note) in self.claims.noted().clone() {
-            if self.hosts.contains_key(&note.host)
-                && let Some(pod) = self.admitted_seeker(&uid)
-            {
+        for (uid, note) in self.claims.promises().clone() {
+            let Some(pod) = self.admitted_seeker(&uid) else {
+                self.claims.forget(&uid);
+                continue;
+            };
+            if self.hosts.contains_key(&note.host) {
                 self.rooms
                     .take(&pod, Use::Claimed, &note.host, self.rooms.latest);
                 let claim = Claim {
@@ -102,14 +104,21 @@ impl<W: Workload> Planner<W> {
         choice.map(Some)
     }
 
-    /// Asks the scheduler about a workload that has no claim.
-    pub(super) fn choose_without_claim(&mut self, pod: &Arc<PodInfo>) -> Result<Choice, Fault> {
-        let choice = self.choose_with_care(pod, None)?;
+    /// Asks the scheduler about a single workload, which may have had a `claim` until this attempt.
+    pub(super) fn choose_beside_claims(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        claim: Option<&Claim>,
+    ) -> Result<Choice, Fault> {
+        let choose = |planner: &mut Self| match claim {
+            Some(claim) => planner.choose_with_claim(pod, claim),
+            None => planner.choose_with_care(pod, None),
+        };
+        let choice = choose(self)?;
         let Choice::Bind(host) = &choice else {
             return Ok(choice);
         };
-        let again = |planner: &mut Self| planner.choose_with_care(pod, None);
-        match self.spare_lower_claims(pod, std::slice::from_ref(host), again)? {
+        match self.spare_lower_claims(pod, std::slice::from_ref(host), choose)? {
             Some(other @ Choice::Bind(_)) => Ok(other),
             _ => Ok(choice),
         }
@@ -120,11 +129,7 @@ impl<W: Workload> Planner<W> {
     /// It gets no further victims as long as its host would hold it once the runs that are stopping
     /// there have gone. With a firm claim it seeks further ones there first. If that fails too, it
     /// is ordinary work again.
-    pub(super) fn choose_with_claim(
-        &mut self,
-        pod: &Arc<PodInfo>,
-        claim: &Claim,
-    ) -> Result<Choice, Fault> {
+    fn choose_with_claim(&mut self, pod: &Arc<PodInfo>, claim: &Claim) -> Result<Choice, Fault> {
         if let Some(choice) = self.repeat_wait(pod, claim) {
             return Ok(choice);
         }
@@ -148,13 +153,13 @@ impl<W: Workload> Planner<W> {
             Choice::KeepClaim(..) | Choice::Wait(_) => {}
         }
         match view {
-            Some(_) => self.choose_without_claim(pod),
+            Some(_) => self.choose_with_care(pod, None),
             None => Ok(choice),
         }
     }
 
     /// Returns whether `host` would hold `pod` without the runs that are stopping there.
-    fn fits_after_stops(
+    pub(super) fn fits_after_stops(
         &mut self,
         pod: &Arc<PodInfo>,
         host: &str,
@@ -187,7 +192,7 @@ impl<W: Workload> Planner<W> {
 
     /// Returns the cluster as a preemptor sees it, if that differs. Room is on its way for the
     /// preemptor, so it does not risk a run as the trial of another host.
-    fn view_of_preemptor(&self, pod: &PodInfo, claim: &Claim) -> Option<Snapshot> {
+    pub(super) fn view_of_preemptor(&self, pod: &PodInfo, claim: &Claim) -> Option<Snapshot> {
         let mut view = None;
         let rivals = self.claims.on(&claim.host).map(|(uid, _)| uid);
         let behind = rivals.filter(|rival| self.is_behind(rival, pod, claim));
@@ -226,14 +231,16 @@ impl<W: Workload> Planner<W> {
         must_wait.then(|| Choice::KeepClaim(claim.clone(), why.clone()))
     }
 
-    /// Gives `pod` a new claim, which is firm if it stops a run or its room `is_promised` already.
-    /// Returns the write that unbinds its `victims`.
+    /// Gives `pod` a new claim. Returns the write that unbinds its `victims`.
+    ///
+    /// The claim is firm if it stops a run, if `pod` `has_collected_room`, or if its last firm claim
+    /// was on this host.
     pub(super) fn claim(
         &mut self,
         pod: &Arc<PodInfo>,
         host: String,
         victims: &[PodUid],
-        is_promised: bool,
+        has_collected_room: bool,
     ) -> Result<Option<Write<W>>, Fault> {
         let mut unbound = vec![];
         let mut may_fit_now = false;
@@ -264,10 +271,12 @@ impl<W: Workload> Planner<W> {
             }
         }
 
+        let promise = self.claims.promises().get(&pod.uid);
+        let is_promised = promise.is_some_and(|it| it.host == host);
         let claim = Claim {
             host: host.clone(),
             priority: pod.priority,
-            is_firm: is_promised || !unbound.is_empty(),
+            is_firm: !unbound.is_empty() || has_collected_room || is_promised,
             yields_to: self.shown_reservation(),
         };
         self.hold(pod, claim)?;
@@ -305,7 +314,7 @@ impl<W: Workload> Planner<W> {
         Ok(self.explain(&pod.uid, &[reason]))
     }
 
-    fn hold(&mut self, pod: &Arc<PodInfo>, claim: Claim) -> Result<(), Fault> {
+    pub(super) fn hold(&mut self, pod: &Arc<PodInfo>, claim: Claim) -> Result<(), Fault> {
         self.rooms.reserve(pod, Use::Claimed, &claim.host)?;
         self.claims.insert(pod.uid.clone(), claim);
         Ok(())

@@ -55,9 +55,6 @@ impl<W: Workload> Planner<W> {
     /// Advances the timers. No write may be unsettled.
     pub(in crate::scheduling) fn tick(&mut self, now: MonotonicTime) {
         let tick = self.overtaking.tick(now, self.backlog.is_empty());
-        if let Some(timers) = &tick.changed {
-            self.unsaved.set_timers(timers);
-        }
         if tick.has_lapsed {
             self.rooms.set_lasting(self.overtaking.lasting());
             self.end_reservation();

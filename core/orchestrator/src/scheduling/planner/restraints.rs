@@ -63,6 +63,8 @@ impl<W: Workload> Planner<W> {
         if let Some(event) = event {
             self.notify(&event, host);
         }
+        // The scheduler's hints know nothing of restraints.
+        self.backlog.wake_fronts();
     }
 
     /// Closes `host` if the workload that is being bound there is its trial.

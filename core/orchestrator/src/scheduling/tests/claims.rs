@@ -267,10 +267,23 @@ async fn work_reserves_although_a_preemptor_waits_in_the_queue_with_the_turn() {
     let pool = pool_with_queues(&running, Duration::ZERO).await;
     submit(&pool, 3, urgent("default", 2_000, 1)).await;
     submit(&pool, 4, heavy(patient(8_000))).await;
-    pool.env.sleep(Duration::from_secs(10)).await;
+    assert_eq!(stored_holder(&pool).await, "0004");
+}
 
+#[tokio::test(start_paused = true)]
+async fn each_reservation_is_stored_at_once() {
+    let pool = pool_with_queues(&vec![job(CAPACITY, 1); 4], Duration::ZERO).await;
+    for number in 1..4 {
+        assert_eq!(stored_holder(&pool).await, format!("{number:04}"));
+        pool.delete(number - 1).await;
+        assert_eq!(pool.bound().await, [number]);
+    }
+    assert!(stored_holder(&pool).await.is_null());
+}
+
+async fn stored_holder(pool: &Pool) -> serde_json::Value {
     let timers = RangeRequest::new(KeyRange::one("fleet/scheduler/timers"));
     let timers = pool.jobs.store.range(timers).await.unwrap().kvs;
     let timers: serde_json::Value = serde_json::from_slice(&timers[0].value).unwrap();
-    assert_eq!(timers["reservation"]["holder"]["name"], "0004");
+    timers["reservation"]["holder"]["name"].clone()
 }

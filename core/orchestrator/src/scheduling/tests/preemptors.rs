@@ -319,6 +319,132 @@ async fn preemptors_with_more_victims_than_one_write_holds_empty_one_host_each()
     assert_eq!(runs - pool.bound().await.len(), PREEMPTORS * RUNS_PER_HOST);
 }
 
+#[tokio::test(start_paused = true)]
+async fn preemptor_that_has_had_to_give_up_its_room_gets_it_back() {
+    for cause in ["a higher priority", "a restraint", "a silent host"] {
+        let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
+        pool.add_host("second", "jobs", CAPACITY).await;
+        submit(&pool, 9, running_on("second", 9, job(CAPACITY, 1))).await;
+        submit(&pool, 1, patient(CAPACITY)).await;
+        submit(&pool, 2, urgent("default", CAPACITY, 1)).await;
+
+        match cause {
+            "a higher priority" => {
+                let highest = Job {
+                    priority: 2,
+                    ..job(CAPACITY, 1)
+                };
+                submit(&pool, 3, highest).await;
+                pool.delete(3).await;
+            }
+            "a restraint" => {
+                pool.restrain("usable", false);
+                pool.bound().await;
+                pool.restraints.remove(&"usable".to_owned());
+            }
+            _ => {
+                pool.remove_host("usable").await;
+                pool.bound().await;
+                pool.add_host("usable", "jobs", CAPACITY).await;
+            }
+        }
+        pool.bound().await;
+        pool.delete(0).await;
+        assert_eq!(pool.bound().await, [2, 9], "{cause}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_takes_other_free_room_before_that_of_a_lower_claim() {
+    let running = [
+        running_on("usable", -1, job(5_000, 1)),
+        running_on("usable", 5, job(5_000, 1)),
+        running_on("second", 0, job(CAPACITY, 1)),
+        running_on("third", 5, job(5_000, 1)),
+        running_on("third", 5, job(5_000, 1)),
+    ];
+    let pool = pool_with_queues(&running, Duration::MAX).await;
+    pool.add_host("second", "jobs", CAPACITY).await;
+    pool.add_host("third", "jobs", CAPACITY).await;
+    let highest = Job {
+        priority: 2,
+        ..job(5_000, 1)
+    };
+    submit(&pool, 5, highest).await;
+    submit(&pool, 6, urgent("default", CAPACITY, 1)).await;
+    assert_eq!(pool.bound().await, [1, 3, 4]);
+
+    // The empty host has the better score.
+    let deletions = ["0002", "0003"].iter().fold(Txn::new(), |txn, name| {
+        txn.then(Delete::new(KeyRange::one(pool.jobs.key(name))))
+    });
+    pool.jobs.store.txn(deletions).await.unwrap();
+    assert_eq!(pool.bound().await, [1, 4, 5, 6]);
+}
+
+/// Keeps one job from one host by its name.
+#[derive(Debug)]
+struct Banning(Framework, &'static str, &'static str);
+
+impl Scheduler for Banning {
+    fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
+        let mut view = cluster.fork();
+        let host = cluster.node(self.2).and_then(|node| cluster.info(node));
+        if let Some(host) = host.filter(|_| *pods[0].name == *self.1) {
+            view.set_node(NodeInfo::clone(host).with_unschedulable(true));
+        }
+        self.0.schedule(pods, &view)
+    }
+
+    fn may_help(&self, pod: &PodInfo, why: &Rejection, event: &Event) -> bool {
+        self.0.may_help(pod, why, event)
+    }
+
+    fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
+        self.0.explain(pod, cluster)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn like_preemptors_start_by_age_if_each_can_use_the_room_of_the_other() {
+    for (name, host, first) in [("", "", 2), ("0002", "second", 3), ("0003", "usable", 3)] {
+        let running = [
+            running_on("usable", -1, job(CAPACITY, 1)),
+            running_on("second", 0, job(CAPACITY, 1)),
+        ];
+        let pool = Pool::start_with(&running, |planner| {
+            *planner = Planner::new(Box::new(Banning(plugins::kubernetes(), name, host)));
+            supervise(planner);
+        })
+        .await;
+        pool.add_host("second", "jobs", CAPACITY).await;
+        submit(&pool, 2, urgent("default", CAPACITY, 1)).await;
+        submit(&pool, 3, urgent("default", CAPACITY, 1)).await;
+
+        pool.delete(1).await;
+        assert_eq!(pool.bound().await, [first], "{name}");
+        pool.delete(0).await;
+        assert_eq!(pool.bound().await, [2, 3], "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_takes_the_room_of_a_host_that_is_trusted_again() {
+    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
+    pool.restrain("sick", false);
+    pool.bound().await;
+    pool.add_host("sick", "jobs", CAPACITY).await;
+    submit(&pool, 1, urgent("default", CAPACITY, 1)).await;
+    pool.edit(0, |job| job.pool = Some("nowhere".to_owned()))
+        .await;
+    pool.bound().await;
+    pool.restrain("sick", true);
+    assert!(pool.bound().await.is_empty());
+
+    pool.restraints.remove(&"sick".to_owned());
+    assert_eq!(pool.bound().await, [1]);
+}
+
 /// Creates, deletes or stops one job, or changes a host.
 async fn disturb(pool: &Pool, rng: &mut Rng, queues: &[&str]) {
     let number = rng.below(14) as usize;
@@ -333,12 +459,19 @@ async fn disturb(pool: &Pool, rng: &mut Rng, queues: &[&str]) {
         pool.jobs.create(&name, &job).await.unwrap();
         return;
     }
-    match rng.below(7) {
-        0 | 1 => pool.delete(number).await,
-        2 => {
-            let host = pick(rng, &["usable", "second"]);
+    let host = pick(rng, &["usable", "second"]);
+    match rng.below(18) {
+        0..4 => pool.delete(number).await,
+        4 | 5 => {
             pool.resize_host(host, CAPACITY + rng.below(100) as i64)
                 .await;
+        }
+        6 => pool.restrain(host, rng.below(2) == 0),
+        7 | 8 => pool.restraints.remove(&host.to_owned()),
+        9 => {
+            pool.remove_host(host).await;
+            pool.bound().await;
+            pool.add_host(host, "jobs", CAPACITY).await;
         }
         _ => pool.edit(number, |job| job.left = None).await,
     }
