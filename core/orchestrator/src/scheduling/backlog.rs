@@ -469,6 +469,8 @@ impl Backlog {
             line.reopen_gaps();
             let line = &self.lines[&key];
             let Some(lane) = self.next_lane(line, None) else {
+                // A limit may admit one behind the first, whose stopping run counts already.
+                self.needs_sweep |= may_add_room;
                 continue;
             };
             let length = self.all[&lane.first().2].front();

@@ -226,6 +226,10 @@ impl<W: Workload> Planner<W> {
         };
         self.review_promises(record.name());
         self.notify(&event, record.name());
+        if self.restraints.closes_any() {
+            // This may have been the last open host that could hold them.
+            self.backlog.wake_fronts();
+        }
     }
 
     /// Makes the reservation and the preemptors of a host that has changed choose again.

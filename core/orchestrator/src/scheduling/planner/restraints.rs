@@ -43,6 +43,10 @@ impl Restraints {
         open.map(|(host, _)| host.as_str())
     }
 
+    pub(super) fn closes_any(&self) -> bool {
+        !self.closed.is_empty()
+    }
+
     pub(super) fn host_gone(&mut self, host: &str) {
         self.closed.remove(host);
     }
@@ -63,8 +67,6 @@ impl<W: Workload> Planner<W> {
         if let Some(event) = event {
             self.notify(&event, host);
         }
-        // The scheduler's hints know nothing of restraints.
-        self.backlog.wake_fronts();
     }
 
     /// Closes `host` if the workload that is being bound there is its trial.
@@ -109,7 +111,7 @@ impl<W: Workload> Planner<W> {
 
     /// Returns whether hosts are closed by a restraint, and no other could hold `pod` when empty.
     fn depends_on_restrained(&self, pod: &PodInfo, why: &Rejection) -> bool {
-        if self.restraints.closed.is_empty() {
+        if !self.restraints.closes_any() {
             return false;
         }
         let others = self.hosts_that_may_clear(why);
@@ -122,6 +124,9 @@ impl<W: Workload> Planner<W> {
             Some(it) => self.restraints.takes_trial.insert(host.to_owned(), it),
             None => self.restraints.takes_trial.remove(host),
         };
+        // The scheduler's hints know nothing of restraints.
+        self.backlog.wake_fronts();
+        self.claims.last_waits.clear();
         let old = self.info(host)?;
         let own = self.restraints.closed.remove(host);
         let new = self.restraints.view(own.unwrap_or_else(|| old.clone()));

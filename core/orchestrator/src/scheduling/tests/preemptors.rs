@@ -459,21 +459,27 @@ async fn disturb(pool: &Pool, rng: &mut Rng, queues: &[&str]) {
         pool.jobs.create(&name, &job).await.unwrap();
         return;
     }
-    let host = pick(rng, &["usable", "second"]);
-    match rng.below(18) {
-        0..4 => pool.delete(number).await,
-        4 | 5 => {
-            pool.resize_host(host, CAPACITY + rng.below(100) as i64)
-                .await;
-        }
-        6 => pool.restrain(host, rng.below(2) == 0),
-        7 | 8 => pool.restraints.remove(&host.to_owned()),
-        9 => {
-            pool.remove_host(host).await;
-            pool.bound().await;
-            pool.add_host(host, "jobs", CAPACITY).await;
+    match rng.below(7) {
+        0 | 1 => pool.delete(number).await,
+        2 => {
+            let host = pick(rng, &["usable", "second"]);
+            if pool.hosts.get(host).is_some() {
+                pool.resize_host(host, CAPACITY + rng.below(100) as i64)
+                    .await;
+            }
         }
         _ => pool.edit(number, |job| job.left = None).await,
+    }
+}
+
+/// Changes the trust in a host, or lets it fall silent or return.
+async fn disturb_health(pool: &Pool, rng: &mut Rng) {
+    let host = pick(rng, &["usable", "second"]);
+    match rng.below(4) {
+        _ if pool.hosts.get(host).is_none() => pool.add_host(host, "jobs", CAPACITY).await,
+        0 => pool.remove_host(host).await,
+        1 => pool.restraints.remove(&host.to_owned()),
+        _ => pool.restrain(host, rng.below(2) == 0),
     }
 }
 
@@ -527,6 +533,36 @@ fn seeded_preemptions_keep_all_limits_and_leave_nothing_to_a_sweep() {
                     pool.env.sleep(Duration::from_secs(320)).await;
                     assert_eq!(pool.bound().await, bound, "{context}");
                 }
+                assert!(pool.attempts.swap(0, Relaxed) < 500, "{context}");
+            }
+        });
+    }
+}
+
+#[test]
+fn seeded_preemptions_on_sick_hosts_keep_all_limits_and_wait_for_no_retry() {
+    for seed in 0..luthier_lab::few_or_all(12, 200) {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let mut rng = Rng::new(seed);
+            let queues = pick(&mut rng, &[&QUEUES[..1], &QUEUES]);
+            let pool = pool_with_queues(&[], Duration::MAX).await;
+            pool.add_host("second", "jobs", CAPACITY).await;
+
+            for step in 0..100 {
+                match rng.below(5) {
+                    0 => disturb_health(&pool, &mut rng).await,
+                    _ => disturb(&pool, &mut rng, queues).await,
+                }
+                // Behind the front of a line, the sweep after an event finds a restrained host.
+                pool.env.sleep(Duration::from_secs(25)).await;
+                let bound = pool.bound().await;
+                let context = format!("step {step} of seed {seed}");
+                assert_is_sound(&pool, &context).await;
+
+                pool.env.sleep(Duration::from_secs(320)).await;
+                assert_eq!(pool.bound().await, bound, "{context}");
                 assert!(pool.attempts.swap(0, Relaxed) < 500, "{context}");
             }
         });
