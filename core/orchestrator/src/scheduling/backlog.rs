@@ -126,7 +126,7 @@ impl Waiting {
         if self.is_pooled {
             return Some(pool::key(self.pod.priority));
         }
-        self.shape.map(|shape| line_of_shape(shape, self.has_claim))
+        self.shape.map(|shape| shape ^ u64::from(self.has_claim))
     }
 
     /// Returns the pods that are placed with it, and itself.
@@ -271,21 +271,6 @@ impl Backlog {
                 && own.pod.priority <= other.pod.priority
                 && fits(&other.pod.requests, &own.pod.requests)
         })
-    }
-
-    /// Returns the older preemptors with the queue, the priority, the constraints and the requests of
-    /// `uid`, by age.
-    pub(super) fn like_elders(&self, uid: &PodUid) -> impl Iterator<Item = &Arc<PodInfo>> {
-        let own = &self.all[uid];
-        let shape = own.shape.unwrap_or_else(|| own.choose_shape(&self.lines));
-        let line = self.lines.get(&line_of_shape(shape, true));
-        let lane = line.and_then(|line| line.lane(own.queue));
-        let rank = own.rank();
-        let ahead = lane.into_iter().flat_map(Lane::iter);
-        ahead
-            .take_while(move |other| **other < rank)
-            .map(|(_, _, other)| &self.all[other].pod)
-            .filter(|pod| pod.priority == own.pod.priority && pod.requests == own.pod.requests)
     }
 
     /// Begins the next attempt, which ends with `remove`, `refused`, `failed`, `shelve` or `defer`.
@@ -562,10 +547,6 @@ impl Backlog {
         self.backing_off.remove(&timer);
         self.ready.remove(waiting.queue, &rank);
     }
-}
-
-fn line_of_shape(shape: u64, has_claim: bool) -> u64 {
-    shape ^ u64::from(has_claim)
 }
 
 fn hash(value: impl Hash) -> u64 {

@@ -30,6 +30,9 @@ pub(super) struct FirmClaim {
     pub(super) host: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) yields_to: Option<ReservedFor>,
+    /// Whether it keeps no room at present.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_given_up: bool,
 }
 
 /// The identity of a reservation, which a renewal keeps.

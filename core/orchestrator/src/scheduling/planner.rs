@@ -159,6 +159,7 @@ impl<W: Workload> Planner<W> {
         if std::mem::take(&mut self.is_resuming) {
             self.resume_claims();
         }
+        self.claims.mark_given_up();
         if std::mem::take(&mut self.is_renewal_due) {
             self.renew_reservation(now);
         }
@@ -224,7 +225,7 @@ impl<W: Workload> Planner<W> {
             }
             _ => return,
         };
-        self.review_promises(record.name());
+        self.review_kept_room(record.name());
         self.notify(&event, record.name());
         if self.restraints.closes_any() {
             // This may have been the last open host that could hold them.
@@ -233,7 +234,7 @@ impl<W: Workload> Planner<W> {
     }
 
     /// Makes the reservation and the preemptors of a host that has changed choose again.
-    fn review_promises(&mut self, host: &str) {
+    fn review_kept_room(&mut self, host: &str) {
         if self.reserved.as_ref().is_some_and(|it| it.is_on(host)) {
             self.end_reservation();
         }

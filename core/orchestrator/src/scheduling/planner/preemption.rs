@@ -27,6 +27,9 @@ impl<W: Workload> Planner<W> {
     /// Takes over the firm claims of the last leader. All its changes must have been applied.
     pub(super) fn resume_claims(&mut self) {
         for (uid, note) in self.claims.promises().clone() {
+            if note.is_given_up && self.backlog.get(&uid).is_some() {
+                continue;
+            }
             let Some(pod) = self.admitted_seeker(&uid) else {
                 self.claims.forget(&uid);
                 continue;
@@ -37,6 +40,7 @@ impl<W: Workload> Planner<W> {
                 let claim = Claim {
                     host: note.host,
                     priority: pod.priority,
+                    created: self.known[&uid].record.kv.created,
                     is_firm: true,
                     yields_to: note.yields_to,
                 };
@@ -127,8 +131,8 @@ impl<W: Workload> Planner<W> {
     /// Asks the scheduler about a workload that has had `claim` until this attempt.
     ///
     /// It gets no further victims as long as its host would hold it once the runs that are stopping
-    /// there have gone. With a firm claim it seeks further ones there first. If that fails too, it
-    /// is ordinary work again.
+    /// there have gone. With a firm claim it seeks any that it then needs there first. If that fails
+    /// too, it is ordinary work again.
     fn choose_with_claim(&mut self, pod: &Arc<PodInfo>, claim: &Claim) -> Result<Choice, Fault> {
         if let Some(choice) = self.repeat_wait(pod, claim) {
             return Ok(choice);
@@ -139,12 +143,13 @@ impl<W: Workload> Planner<W> {
             Choice::Bind(_) => return Ok(choice),
             Choice::Preempt(host, victims, why) => {
                 // A scheduler need not look at all hosts, or choose the same one twice.
-                let is_confirmed =
-                    *host == claim.host && victims.iter().all(|it| self.is_leaving(it, pod));
+                let stops_nothing = victims.iter().all(|it| self.is_leaving(it, pod));
+                let is_confirmed = stops_nothing && *host == claim.host;
                 if is_confirmed || self.fits_after_stops(pod, &claim.host, view.as_ref())? {
                     return Ok(Choice::KeepClaim(claim.clone(), why.clone()));
                 }
                 if claim.is_firm
+                    && !stops_nothing
                     && let Choice::Preempt(own, victims, _) = self.choose_only(pod, &claim.host)?
                 {
                     return Ok(Choice::Preempt(own, victims, why.clone()));
@@ -276,6 +281,7 @@ impl<W: Workload> Planner<W> {
         let claim = Claim {
             host: host.clone(),
             priority: pod.priority,
+            created: self.known[&pod.uid].record.kv.created,
             is_firm: !unbound.is_empty() || has_collected_room || is_promised,
             yields_to: self.shown_reservation(),
         };
@@ -308,14 +314,18 @@ impl<W: Workload> Planner<W> {
         let wait = (pod.uid.clone(), why);
         self.claims.last_waits.insert(claim.host.clone(), wait);
         let reason = reason(&claim.host);
-        // An update may have changed it since the victims were chosen.
-        let priority = pod.priority;
-        self.hold(pod, Claim { priority, ..claim })?;
+        self.hold(pod, claim)?;
         Ok(self.explain(&pod.uid, &[reason]))
     }
 
+    /// Gives `pod` a claim, which may have been made for another workload or before an update.
     pub(super) fn hold(&mut self, pod: &Arc<PodInfo>, claim: Claim) -> Result<(), Fault> {
         self.rooms.reserve(pod, Use::Claimed, &claim.host)?;
+        let claim = Claim {
+            priority: pod.priority,
+            created: self.known[&pod.uid].record.kv.created,
+            ..claim
+        };
         self.claims.insert(pod.uid.clone(), claim);
         Ok(())
     }

@@ -62,7 +62,7 @@ impl<W: Workload> Planner<W> {
         let host = &restraint.host;
         let event = self.restrain(host, takes_trial);
         if takes_trial == Some(false) {
-            self.review_promises(host);
+            self.review_kept_room(host);
         }
         if let Some(event) = event {
             self.notify(&event, host);

@@ -1,7 +1,8 @@
 //! Lets like preemptors start by age, whichever victims stop first.
 //!
-//! A preemptor whose room is ready trades claims with the oldest like one on another host. A
-//! scheduler may tell them apart by name, so it is asked whether each fits in the other's room.
+//! Like preemptors have the same queue, priority, requests and selector. One whose room is ready
+//! trades claims with the oldest on another host, if the scheduler finds that each fits in the
+//! other's room.
 
 use super::{Planner, claims::Claim, decisions::Choice, restraints::closed};
 use crate::{
@@ -42,9 +43,15 @@ impl<W: Workload> Planner<W> {
         if !claim.is_firm {
             return None;
         }
-        self.backlog.like_elders(&pod.uid).find_map(|elder| {
-            let other = self.claims.get(&elder.uid)?;
-            (other.is_firm && other.host != claim.host).then(|| (elder.clone(), other.clone()))
+        let queues = &self.backlog.queues;
+        self.claims.older_than(claim).find_map(|(uid, other)| {
+            let elder = self.backlog.get(uid)?;
+            let is_like = elder.priority == pod.priority
+                && elder.requests == pod.requests
+                && elder.selector == pod.selector
+                && queues.of(uid) == queues.of(&pod.uid);
+            let may_trade = is_like && other.is_firm && other.host != claim.host;
+            may_trade.then(|| (elder.clone(), other.clone()))
         })
     }
 

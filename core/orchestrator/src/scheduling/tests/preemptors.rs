@@ -162,7 +162,7 @@ async fn stale_notes_exceed_no_limit_and_are_deleted() {
     let jobs = [running_on("foreign", 1, waiting.clone()), waiting];
     let note = FirmClaim {
         host: "usable".to_owned(),
-        yields_to: None,
+        ..FirmClaim::default()
     };
     let claims = BTreeMap::from(["0001", "gone"].map(|it| (PodUid(it.into()), note.clone())));
     let pool = Pool::start_with(&jobs, |planner| {
@@ -382,6 +382,59 @@ async fn preemptor_takes_other_free_room_before_that_of_a_lower_claim() {
     assert_eq!(pool.bound().await, [1, 4, 5, 6]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn next_leader_keeps_no_room_for_a_claim_that_was_given_up() {
+    let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
+    submit(&pool, 1, urgent("capped", CAPACITY, 1)).await;
+    pool.edit(1, |job| job.pool = Some("nowhere".to_owned()))
+        .await;
+    pool.bound().await;
+    pool.edit(0, |job| job.pool = Some("nowhere".to_owned()))
+        .await;
+    submit(&pool, 2, patient(CAPACITY)).await;
+    let mut notes = Notes::load(&*pool.jobs.store).await.unwrap();
+    let firm = FirmClaim {
+        host: "usable".to_owned(),
+        ..FirmClaim::default()
+    };
+    notes.claims.insert(PodUid("0003".into()), firm);
+
+    // The limit admits one of the two claims.
+    let mut jobs = Vec::from_iter(pool.jobs.list().iter().map(|it| it.value().clone()));
+    jobs.push(urgent("capped", CAPACITY, 1));
+    let next = Pool::start_with(&jobs, |planner| {
+        supervise(planner);
+        planner.set_queues(rest::queue_rules());
+        planner.resume(MonotonicTime::default(), notes);
+    })
+    .await;
+    next.delete(0).await;
+    assert_eq!(next.bound().await, [3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn preemptor_that_needs_more_room_prefers_a_stopping_run_to_a_further_victim() {
+    let running = [
+        running_on("usable", -1, job(5_000, 1)),
+        running_on("usable", 0, job(5_000, 1)),
+        running_on("second", 5, job(CAPACITY, 1)),
+    ];
+    let pool = pool_with_queues(&running, Duration::MAX).await;
+    pool.add_host("second", "jobs", CAPACITY).await;
+    submit(&pool, 3, urgent("default", 5_000, 1)).await;
+    pool.edit(2, |job| {
+        job.left = job.host.take();
+        job.pool = Some("nowhere".to_owned());
+    })
+    .await;
+    assert_eq!(pool.bound().await, [1]);
+
+    pool.edit(3, |job| job.cpu = CAPACITY).await;
+    assert_eq!(pool.bound().await, [1]);
+    pool.delete(2).await;
+    assert_eq!(pool.bound().await, [1, 3]);
+}
+
 /// Keeps one job from one host by its name.
 #[derive(Debug)]
 struct Banning(Framework, &'static str, &'static str);
@@ -419,7 +472,11 @@ async fn like_preemptors_start_by_age_if_each_can_use_the_room_of_the_other() {
         .await;
         pool.add_host("second", "jobs", CAPACITY).await;
         submit(&pool, 2, urgent("default", CAPACITY, 1)).await;
-        submit(&pool, 3, urgent("default", CAPACITY, 1)).await;
+        let younger = Job {
+            label: "younger".to_owned(),
+            ..urgent("default", CAPACITY, 1)
+        };
+        submit(&pool, 3, younger).await;
 
         pool.delete(1).await;
         assert_eq!(pool.bound().await, [first], "{name}");
