@@ -97,7 +97,9 @@ struct Machine(String, i64);
 
 impl Host for Machine {
     fn describe(&self, node: NodeInfo) -> NodeInfo {
+        let name = node.name.clone();
         node.with_label("pool", &*self.0)
+            .with_label("host", &*name)
             .with_allocatable(Resources::new(self.1, self.1))
     }
 }

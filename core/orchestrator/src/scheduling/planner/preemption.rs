@@ -148,8 +148,10 @@ impl<W: Workload> Planner<W> {
                 if is_confirmed || self.fits_after_stops(pod, &claim.host, view.as_ref())? {
                     return Ok(Choice::KeepClaim(claim.clone(), why.clone()));
                 }
+                if stops_nothing {
+                    return Ok(choice);
+                }
                 if claim.is_firm
-                    && !stops_nothing
                     && let Choice::Preempt(own, victims, _) = self.choose_only(pod, &claim.host)?
                 {
                     return Ok(Choice::Preempt(own, victims, why.clone()));
@@ -164,7 +166,7 @@ impl<W: Workload> Planner<W> {
     }
 
     /// Returns whether `host` would hold `pod` without the runs that are stopping there.
-    pub(super) fn fits_after_stops(
+    fn fits_after_stops(
         &mut self,
         pod: &Arc<PodInfo>,
         host: &str,
@@ -189,7 +191,7 @@ impl<W: Workload> Planner<W> {
     }
 
     /// Returns whether `room` is that of a stopping run for which `pod` may wait.
-    fn is_leaving(&self, room: &PodUid, pod: &PodInfo) -> bool {
+    pub(super) fn is_leaving(&self, room: &PodUid, pod: &PodInfo) -> bool {
         self.rooms.get(room).is_some_and(|room| {
             matches!(room.usage, Use::Stopping(_)) && room.pod.priority < pod.priority
         })
@@ -197,7 +199,7 @@ impl<W: Workload> Planner<W> {
 
     /// Returns the cluster as a preemptor sees it, if that differs. Room is on its way for the
     /// preemptor, so it does not risk a run as the trial of another host.
-    pub(super) fn view_of_preemptor(&self, pod: &PodInfo, claim: &Claim) -> Option<Snapshot> {
+    fn view_of_preemptor(&self, pod: &PodInfo, claim: &Claim) -> Option<Snapshot> {
         let mut view = None;
         let rivals = self.claims.on(&claim.host).map(|(uid, _)| uid);
         let behind = rivals.filter(|rival| self.is_behind(rival, pod, claim));

@@ -1,6 +1,6 @@
-//! Lets like preemptors start by age, whichever victims stop first.
+//! Lets preemptors that are alike start by age, whichever victims stop first.
 //!
-//! Like preemptors have the same queue, priority, requests and selector. One whose room is ready
+//! Such preemptors have the same queue, priority, requests and selector. One whose room is ready
 //! trades claims with the oldest on another host, if the scheduler finds that each fits in the
 //! other's room.
 
@@ -9,7 +9,7 @@ use crate::{
     Workload,
     scheduling::{Fault, rooms::Use},
 };
-use luthier_sched::PodInfo;
+use luthier_sched::{PodInfo, PodUid};
 use std::sync::Arc;
 
 impl<W: Workload> Planner<W> {
@@ -23,10 +23,9 @@ impl<W: Workload> Planner<W> {
         let Some((elder, other)) = self.elder_elsewhere(pod, claim) else {
             return Ok(false);
         };
-        let view = self.view_of_preemptor(pod, claim);
-        let choice = self.choose_with_care(&elder, view.as_ref())?;
-        let is_of_use = matches!(choice, Choice::Bind(host) if host == claim.host);
-        if !is_of_use || !self.fits_instead(pod, claim, &elder, &other)? {
+        if !self.could_move(&elder, &other.host, &claim.host, &elder.uid)?
+            || !self.could_move(pod, &claim.host, &other.host, &elder.uid)?
+        {
             return Ok(false);
         }
 
@@ -55,22 +54,32 @@ impl<W: Workload> Planner<W> {
         })
     }
 
-    /// Returns whether `pod` could give up its `claim` for the `other`, which `elder` has.
-    fn fits_instead(
+    /// Returns whether `pod` could leave the host `from` for `to`, once the runs that are stopping
+    /// there have gone. All claims count, apart from that of the `elder`.
+    fn could_move(
         &mut self,
         pod: &Arc<PodInfo>,
-        claim: &Claim,
-        elder: &PodInfo,
-        other: &Claim,
+        from: &str,
+        to: &str,
+        elder: &PodUid,
     ) -> Result<bool, Fault> {
-        let view = self.view_of_preemptor(pod, other);
-        let mut view = view.unwrap_or_else(|| self.rooms.cluster.fork());
-        if let Some(room) = self.rooms.get(&Use::Claimed.uid(&elder.uid)) {
+        let cluster = &self.rooms.cluster;
+        let mut view = cluster.fork();
+        if let Some(room) = self.rooms.get(&Use::Claimed.uid(elder)) {
             view.remove_pod(&room.pod.uid, room.node);
         }
-        if let Some(info) = self.info(&claim.host) {
+        if let Some(node) = cluster.node(to) {
+            let runs = cluster.pods(node).iter();
+            for run in runs.filter(|run| self.is_leaving(&run.uid, pod)) {
+                view.remove_pod(&run.uid, node);
+            }
+        }
+
+        let on_trial = self.restraints.open_to_trials().filter(|host| *host != to);
+        for info in on_trial.chain([from]).filter_map(|host| self.info(host)) {
             view.set_node(closed(&info));
         }
-        self.fits_after_stops(pod, &other.host, Some(&view))
+        let choice = self.choose_with_care(pod, Some(&view))?;
+        Ok(matches!(choice, Choice::Bind(host) if host == to))
     }
 }

@@ -486,6 +486,43 @@ async fn like_preemptors_start_by_age_if_each_can_use_the_room_of_the_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn trade_does_not_take_the_room_of_a_third_preemptor() {
+    let running = [
+        running_on("usable", -3, job(5_000, 1)),
+        running_on("second", -2, job(5_000, 1)),
+        running_on("usable", -1, job(5_000, 1)),
+    ];
+    let pool = Pool::start_with(&running, |planner| {
+        planner.supervisor = Some(|job, name| {
+            let mut pod = job.describe(PodInfo::new(name));
+            if job.label == "rival" {
+                let rivals = PodSelector::label("label", "rival");
+                pod = pod.with_anti_affinity(AffinityTerm::new("host", "default", rivals));
+            }
+            Some(Demand {
+                stopping_on: Vec::from_iter(job.left.clone()),
+                ..Demand::new(Ok(pod))
+            })
+        });
+    })
+    .await;
+    pool.add_host("second", "jobs", 5_000).await;
+    for (number, label) in [(3, ""), (4, "rival"), (5, "rival")] {
+        let preemptor = Job {
+            label: label.to_owned(),
+            ..urgent("default", 5_000, 1)
+        };
+        submit(&pool, number, preemptor).await;
+    }
+    assert!(pool.bound().await.is_empty());
+
+    for (victim, bound) in [(1, &[4][..]), (0, &[3, 4]), (2, &[3, 4, 5])] {
+        pool.delete(victim).await;
+        assert_eq!(pool.bound().await, bound);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn preemptor_takes_the_room_of_a_host_that_is_trusted_again() {
     let pool = pool_with_queues(&[job(CAPACITY, 1)], Duration::MAX).await;
     pool.restrain("sick", false);
