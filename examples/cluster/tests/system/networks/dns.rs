@@ -122,9 +122,13 @@ fn standbys(testbed: &Testbed, host: usize) -> Vec<String> {
 
 /// Waits until a host has one standby, other than `former`, and returns its PID.
 fn next_standby(testbed: &Testbed, host: usize, former: &str) -> String {
+    // Its parent has the same command line and exits at once. Only the child takes the name.
+    let is_detached = |pid: &str| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "luthier-dns\n")
+    };
     eventually("a new standby runs alone", || {
         match &standbys(testbed, host)[..] {
-            [only] if only != former => Ok(only.clone()),
+            [only] if only != former && is_detached(only) => Ok(only.clone()),
             others => Err(format!("{others:?}")),
         }
     })
