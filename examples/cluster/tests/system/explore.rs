@@ -133,7 +133,7 @@ fn correct_operator_passes_with_the_settings_of_the_manual() {
         &format!("luthier explore copy/scenario --max-runs {runs} -- {CORRECT}"),
     );
     assert_has(&output, "findings: 0");
-    // On a busy machine, a line of progress says that 0 of the planned runs have ended.
+    // The progress lines before the report can also contain " 0 of " on a busy machine.
     let (_, effects) = output.split_once("runs that took effect:").unwrap();
     assert!(
         !effects.contains(" 0 of "),

@@ -122,7 +122,7 @@ fn standbys(testbed: &Testbed, host: usize) -> Vec<String> {
 
 /// Waits until a host has one standby, other than `former`, and returns its PID.
 fn next_standby(testbed: &Testbed, host: usize, former: &str) -> String {
-    // Its parent has the same command line and exits at once. Only the child takes the name.
+    // The short-lived parent of a standby has the same command line, but another process name.
     let is_detached = |pid: &str| {
         fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "luthier-dns\n")
     };
