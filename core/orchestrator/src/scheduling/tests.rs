@@ -7,6 +7,8 @@ mod crowds;
 mod preemptors;
 #[cfg(feature = "fleet")]
 mod rest;
+#[cfg(feature = "fleet")]
+mod trades;
 
 use super::*;
 #[cfg(feature = "fleet")]

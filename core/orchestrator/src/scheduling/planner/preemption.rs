@@ -199,7 +199,7 @@ impl<W: Workload> Planner<W> {
 
     /// Returns the cluster as a preemptor sees it, if that differs. Room is on its way for the
     /// preemptor, so it does not risk a run as the trial of another host.
-    fn view_of_preemptor(&self, pod: &PodInfo, claim: &Claim) -> Option<Snapshot> {
+    pub(super) fn view_of_preemptor(&self, pod: &PodInfo, claim: &Claim) -> Option<Snapshot> {
         let mut view = None;
         let rivals = self.claims.on(&claim.host).map(|(uid, _)| uid);
         let behind = rivals.filter(|rival| self.is_behind(rival, pod, claim));

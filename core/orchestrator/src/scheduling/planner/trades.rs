@@ -1,8 +1,8 @@
 //! Lets preemptors that are alike start by age, whichever victims stop first.
 //!
 //! Such preemptors have the same queue, priority, requests and selector. One whose room is ready
-//! trades claims with the oldest on another host, if the scheduler finds that each fits in the
-//! other's room.
+//! trades claims with the oldest on another host, if that one can start there at once and each
+//! fits in the other's room. Every trade thus starts a run, so trades come to an end.
 
 use super::{Planner, claims::Claim, decisions::Choice, restraints::closed};
 use crate::{
@@ -23,7 +23,8 @@ impl<W: Workload> Planner<W> {
         let Some((elder, other)) = self.elder_elsewhere(pod, claim) else {
             return Ok(false);
         };
-        if !self.could_move(&elder, &other.host, &claim.host, &elder.uid)?
+        if !self.could_start(&elder, &other, pod, claim)?
+            || !self.could_move(&elder, &other.host, &claim.host, &elder.uid)?
             || !self.could_move(pod, &claim.host, &other.host, &elder.uid)?
         {
             return Ok(false);
@@ -54,8 +55,27 @@ impl<W: Workload> Planner<W> {
         })
     }
 
+    /// Returns whether `elder` would start in its next attempt, if it had the `claim` of `pod` and
+    /// that one had the `other`.
+    fn could_start(
+        &mut self,
+        elder: &Arc<PodInfo>,
+        other: &Claim,
+        pod: &Arc<PodInfo>,
+        claim: &Claim,
+    ) -> Result<bool, Fault> {
+        let view = self.view_of_preemptor(elder, claim);
+        let mut view = view.unwrap_or_else(|| self.rooms.cluster.fork());
+        if let Some(node) = view.node(&other.host) {
+            view.remove_pod(&Use::Claimed.uid(&elder.uid), node);
+            view.place(pod, node);
+        }
+        let choice = self.choose_with_care(elder, Some(&view))?;
+        Ok(matches!(choice, Choice::Bind(host) if host == claim.host))
+    }
+
     /// Returns whether `pod` could leave the host `from` for `to`, once the runs that are stopping
-    /// there have gone. All claims count, apart from that of the `elder`.
+    /// there have gone. All claims of its priority and above count, apart from that of the `elder`.
     fn could_move(
         &mut self,
         pod: &Arc<PodInfo>,
