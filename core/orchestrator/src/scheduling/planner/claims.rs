@@ -30,6 +30,8 @@ pub(super) struct Claim {
     pub(super) created: Revision,
     /// Whether its room comes from a preemption, or was collected under a reservation.
     pub(super) is_firm: bool,
+    /// Whether a younger preemptor has handed it over, with room that was ready.
+    pub(super) is_handed_over: bool,
     /// The reservation for which the choice of its victims has left room.
     pub(super) yields_to: Option<ReservedFor>,
 }

@@ -42,6 +42,7 @@ impl<W: Workload> Planner<W> {
                     priority: pod.priority,
                     created: self.known[&uid].record.kv.created,
                     is_firm: true,
+                    is_handed_over: false,
                     yields_to: note.yields_to,
                 };
                 self.claims.insert(uid, claim);
@@ -233,8 +234,9 @@ impl<W: Workload> Planner<W> {
     /// claim that has lost its room thus lasts until the one ahead of it has ended.
     fn repeat_wait(&self, pod: &PodInfo, claim: &Claim) -> Option<Choice> {
         let (earlier, why) = self.claims.last_waits.get(&claim.host)?;
-        let must_wait =
-            !self.is_behind(earlier, pod, claim) && self.backlog.is_no_easier(&pod.uid, earlier);
+        let must_wait = !claim.is_handed_over
+            && !self.is_behind(earlier, pod, claim)
+            && self.backlog.is_no_easier(&pod.uid, earlier);
         must_wait.then(|| Choice::KeepClaim(claim.clone(), why.clone()))
     }
 
@@ -285,6 +287,7 @@ impl<W: Workload> Planner<W> {
             priority: pod.priority,
             created: self.known[&pod.uid].record.kv.created,
             is_firm: !unbound.is_empty() || has_collected_room || is_promised,
+            is_handed_over: false,
             yields_to: self.shown_reservation(),
         };
         self.hold(pod, claim)?;

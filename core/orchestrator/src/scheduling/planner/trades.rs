@@ -2,11 +2,12 @@
 //!
 //! Such preemptors have the same queue, priority, requests and selector. One whose room is ready
 //! trades claims with the oldest on another host, if that one can start there at once and each
-//! fits in the other's room. Every trade thus starts a run, so trades come to an end.
+//! fits in the other's room. That one is offered no second trade, so trades come to an end.
 
 use super::{Planner, claims::Claim, decisions::Choice, restraints::closed};
 use crate::{
     Workload,
+    panics::guarded,
     scheduling::{Fault, rooms::Use},
 };
 use luthier_sched::{PodInfo, PodUid};
@@ -23,22 +24,33 @@ impl<W: Workload> Planner<W> {
         let Some((elder, other)) = self.elder_elsewhere(pod, claim) else {
             return Ok(false);
         };
-        if !self.could_start(&elder, &other, pod, claim)?
-            || !self.could_move(&elder, &other.host, &claim.host, &elder.uid)?
-            || !self.could_move(pod, &claim.host, &other.host, &elder.uid)?
-        {
+        // A fault here may be the elder's, which must not cost `pod` its room.
+        let is_possible = guarded("the scheduler", || {
+            Ok::<_, Fault>(
+                self.could_start(&elder, &other, pod, claim)?
+                    && self.could_move(&elder, &other.host, &claim.host, &elder.uid)?
+                    && self.could_move(pod, &claim.host, &other.host, &elder.uid)?,
+            )
+        });
+        if !matches!(is_possible, Ok(Ok(true))) {
             return Ok(false);
         }
 
-        self.hold(&elder, claim.clone())?;
-        self.hold(pod, other)?;
-        self.claims.last_waits.clear();
         self.backlog.wake(&elder.uid);
+        let handed_over = Claim {
+            is_handed_over: true,
+            ..claim.clone()
+        };
+        if self.hold(&elder, handed_over).is_err() {
+            return Ok(false);
+        }
+        self.claims.last_waits.clear();
+        self.hold(pod, other)?;
         Ok(true)
     }
 
     /// Returns the oldest like preemptor with its claim, if that and `claim` are firm and on
-    /// different hosts.
+    /// different hosts. It skips those that have been handed a claim already.
     fn elder_elsewhere(&self, pod: &PodInfo, claim: &Claim) -> Option<(Arc<PodInfo>, Claim)> {
         if !claim.is_firm {
             return None;
@@ -50,7 +62,8 @@ impl<W: Workload> Planner<W> {
                 && elder.requests == pod.requests
                 && elder.selector == pod.selector
                 && queues.of(uid) == queues.of(&pod.uid);
-            let may_trade = is_like && other.is_firm && other.host != claim.host;
+            let may_trade =
+                is_like && other.is_firm && !other.is_handed_over && other.host != claim.host;
             may_trade.then(|| (elder.clone(), other.clone()))
         })
     }

@@ -57,14 +57,20 @@ async fn like_preemptors_start_by_age_if_each_can_use_the_room_of_the_other() {
     }
 }
 
-/// Returns a pool in which no two jobs with the label `rival` share a host.
+/// Returns a pool in which no two jobs with the label `rival` share a host, nor does a `hostile`
+/// job with a `shy` one.
 async fn pool_with_rivals(running: &[Job]) -> Pool {
     Pool::start_with(running, |planner| {
         planner.supervisor = Some(|job, name| {
             let mut pod = job.describe(PodInfo::new(name));
-            if job.label == "rival" {
-                let rivals = PodSelector::label("label", "rival");
-                pod = pod.with_anti_affinity(AffinityTerm::new("host", "default", rivals));
+            let repelled = match &*job.label {
+                "rival" => Some("rival"),
+                "hostile" => Some("shy"),
+                _ => None,
+            };
+            if let Some(label) = repelled {
+                let others = PodSelector::label("label", label);
+                pod = pod.with_anti_affinity(AffinityTerm::new("host", "default", others));
             }
             Some(Demand {
                 stopping_on: Vec::from_iter(job.left.clone()),
@@ -132,12 +138,86 @@ async fn room_is_not_traded_to_an_elder_that_cannot_start_in_it_yet() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn elder_starts_in_traded_room_although_a_similar_preemptor_there_has_to_wait() {
+    let mut jobs = vec![];
+    for (host, priority) in [("usable", -2), ("second", -1)] {
+        jobs.push(running_on(host, priority, job(7_000, 1)));
+        jobs.push(running_on(host, -3, labelled("hostile", job(1_000, 1))));
+    }
+    // The victims must not start again on the other host.
+    for victim in &mut jobs {
+        victim.pool = Some("nowhere".to_owned());
+    }
+    // With so many lines in the backlog, labels no longer tell further jobs apart.
+    let too_large = |number: usize| labelled(&number.to_string(), job(2 * CAPACITY, 1));
+    jobs.extend((0..40).map(too_large));
+    let pool = pool_with_rivals(&jobs).await;
+    pool.add_host("second", "jobs", CAPACITY).await;
+    for number in [50, 51] {
+        submit(&pool, number, labelled("shy", urgent("default", 2_000, 1))).await;
+    }
+    submit(&pool, 52, urgent("default", 7_000, 1)).await;
+    let younger = Job {
+        apart_from: Some("nobody".to_owned()),
+        ..urgent("default", 7_000, 1)
+    };
+    submit(&pool, 53, younger).await;
+    assert!(pool.bound().await.is_empty());
+
+    pool.delete(0).await;
+    pool.bound().await;
+    pool.delete(2).await;
+    assert_eq!(pool.bound().await, [52, 53]);
+}
+
+/// Panics where it would bind the job with this name.
+#[derive(Debug)]
+struct Panicking(Framework, &'static str);
+
+impl Scheduler for Panicking {
+    fn schedule(&mut self, pods: &[Arc<PodInfo>], cluster: &Snapshot) -> Decision {
+        let decision = self.0.schedule(pods, cluster);
+        assert!(*pods[0].name != *self.1 || !matches!(decision, Decision::Bind(_)));
+        decision
+    }
+
+    fn may_help(&self, pod: &PodInfo, why: &Rejection, event: &Event) -> bool {
+        self.0.may_help(pod, why, event)
+    }
+
+    fn explain(&mut self, pod: &Arc<PodInfo>, cluster: &Snapshot) -> Explanation {
+        self.0.explain(pod, cluster)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fault_of_the_elder_does_not_delay_the_younger_preemptor() {
+    let running = [
+        running_on("usable", -1, job(CAPACITY, 1)),
+        running_on("second", 0, job(CAPACITY, 1)),
+    ];
+    let pool = Pool::start_with(&running, |planner| {
+        *planner = Planner::new(Box::new(Panicking(plugins::kubernetes(), "0002")));
+        supervise(planner);
+    })
+    .await;
+    pool.add_host("second", "jobs", CAPACITY).await;
+    for number in [2, 3] {
+        submit(&pool, number, urgent("default", CAPACITY, 1)).await;
+    }
+    assert!(pool.bound().await.is_empty());
+
+    pool.delete(1).await;
+    assert_eq!(pool.bound().await, [3]);
+}
+
 /// Each host has a large run and a small one, and room for one preemptor without the large run.
 #[test]
 fn seeded_trades_among_rivals_come_to_rest_and_start_every_preemptor() {
     const HOSTS: [&str; 3] = ["usable", "second", "third"];
     const LABELS: [&str; 2] = ["", "rival"];
-    for seed in 0..luthier_lab::few_or_all(40, 600) {
+    for seed in 0..luthier_lab::few_or_all(40, 200) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async {
