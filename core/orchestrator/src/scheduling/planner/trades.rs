@@ -2,7 +2,8 @@
 //!
 //! Such preemptors have the same queue, priority, requests and selector. One whose room is ready
 //! trades claims with the oldest on another host, if that one can start there at once and each
-//! fits in the other's room. That one is offered no second trade, so trades come to an end.
+//! fits in the other's room. That one is offered no second trade while it keeps the claim, so
+//! trades come to an end.
 
 use super::{Planner, claims::Claim, decisions::Choice, restraints::closed};
 use crate::{
@@ -42,6 +43,8 @@ impl<W: Workload> Planner<W> {
             ..claim.clone()
         };
         if self.hold(&elder, handed_over).is_err() {
+            // If this fails too, its own attempt reports the fault.
+            _ = self.hold(&elder, other);
             return Ok(false);
         }
         self.claims.last_waits.clear();
@@ -50,7 +53,7 @@ impl<W: Workload> Planner<W> {
     }
 
     /// Returns the oldest like preemptor with its claim, if that and `claim` are firm and on
-    /// different hosts. It skips those that have been handed a claim already.
+    /// different hosts. It skips claims that were handed over.
     fn elder_elsewhere(&self, pod: &PodInfo, claim: &Claim) -> Option<(Arc<PodInfo>, Claim)> {
         if !claim.is_firm {
             return None;
