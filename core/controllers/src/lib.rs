@@ -65,6 +65,7 @@ mod autoscaler;
 mod bootstrap_signer;
 mod certificates;
 mod changes;
+mod checked_clock;
 mod compat;
 mod conditions;
 mod controller_ref;

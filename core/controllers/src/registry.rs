@@ -1,6 +1,5 @@
 //! The controller registry: each controller's name and constructor.
 
-mod cleaner;
 mod context;
 #[cfg(test)]
 mod contract_tests;
@@ -50,7 +49,6 @@ use crate::{
         VacProtectionController,
     },
 };
-use cleaner::Cleaner;
 use context::Scoped;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ServiceAccount;
@@ -264,11 +262,11 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     (
         "certificatesigningrequest-cleaner-controller",
         |cx, runner, _| {
-            add_cleaner(
-                cx,
+            add(
                 runner,
                 CsrCleaner {
                     requests: cx.informers.all(),
+                    clock: cx.clock(),
                     writer: cx.writer(),
                 },
             );
@@ -334,11 +332,11 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         );
     }),
     ("ttl-after-finished-controller", |cx, runner, _| {
-        add_cleaner(
-            cx,
+        add(
             runner,
             TtlAfterFinishedController {
                 jobs: cx.informers.all(),
+                clock: cx.clock(),
                 writer: cx.writer(),
             },
         );
@@ -364,11 +362,11 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     }),
     ("token-cleaner-controller", |cx, runner, _| {
         let tokens = cx.informers.fields(token_cleaner::TOKEN_SELECTOR);
-        add_cleaner(
-            cx,
+        add(
             runner,
             TokenCleaner {
                 tokens,
+                clock: cx.clock(),
                 writer: cx.writer(),
             },
         );
@@ -524,9 +522,12 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
     (
         "legacy-serviceaccount-token-cleaner-controller",
         |cx, runner, _| {
-            let secrets = cx.informers.fields(TOKEN_SECRETS);
-            let writer = cx.writer();
-            add_cleaner(cx, runner, LegacyTokenCleaner { secrets, writer });
+            let cleaner = LegacyTokenCleaner {
+                secrets: cx.informers.fields(TOKEN_SECRETS),
+                clock: cx.clock(),
+                writer: cx.writer(),
+            };
+            add(runner, cleaner);
         },
     ),
     ("bootstrap-signer-controller", |cx, runner, _| {
@@ -593,18 +594,6 @@ fn loop_options() -> luthier_core::Options {
 /// servers, which is no backlog.
 fn add_paced(cx: &Scoped<'_>, runner: &mut Runner, controller: impl ControlLoop) {
     add(runner, Paced::new(controller, cx.shared.clone()));
-}
-
-/// Adds a controller that deletes objects once they have expired.
-fn add_cleaner(cx: &Scoped<'_>, runner: &mut Runner, inner: impl ControlLoop) {
-    let is_time_agreed = cx.context.is_time_agreed.clone();
-    add(
-        runner,
-        Cleaner {
-            inner,
-            is_time_agreed,
-        },
-    );
 }
 
 fn add(runner: &mut Runner, controller: impl ControlLoop) {

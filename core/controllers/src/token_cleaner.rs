@@ -3,8 +3,8 @@
 //! Source: `pkg/controller/bootstrap/tokencleaner.go`.
 
 use crate::{
+    checked_clock::CheckedClock,
     error::{Error, Result},
-    time::{now, until},
     writer::{DeleteOptions, Writer},
 };
 use jiff::Timestamp;
@@ -21,6 +21,7 @@ pub(crate) const TOKEN_SELECTOR: &str =
 #[derive(Debug)]
 pub(crate) struct TokenCleaner {
     pub(crate) tokens: Objects<Secret>,
+    pub(crate) clock: CheckedClock,
     pub(crate) writer: Writer,
 }
 
@@ -55,7 +56,7 @@ impl ControlLoop for TokenCleaner {
         let Some(when) = expires(&token) else {
             return Ok(Next::Done);
         };
-        if let Some(wait) = until(when, now(&cx.env)) {
+        if let Some(wait) = self.clock.until(when, &cx.env) {
             return Ok(Next::After(wait));
         }
         self.writer

@@ -3,8 +3,9 @@
 //! Source: `pkg/controller/ttlafterfinished/ttlafterfinished_controller.go`.
 
 use crate::{
+    checked_clock::CheckedClock,
     error::{Error, Result},
-    time::{add_seconds, now, until},
+    time::add_seconds,
     writer::{DeleteOptions, Writer},
 };
 use jiff::Timestamp;
@@ -18,6 +19,7 @@ use luthier_macros::async_impl;
 #[derive(Debug)]
 pub(crate) struct TtlAfterFinishedController {
     pub(crate) jobs: Objects<Job>,
+    pub(crate) clock: CheckedClock,
     pub(crate) writer: Writer,
 }
 
@@ -55,7 +57,7 @@ impl ControlLoop for TtlAfterFinishedController {
         let Some((job, expiry)) = job.and_then(|j| expires(&j).map(|t| (j, t))) else {
             return Ok(Next::Done);
         };
-        if let Some(wait) = until(expiry, now(&cx.env)) {
+        if let Some(wait) = self.clock.until(expiry, &cx.env) {
             return Ok(Next::After(wait));
         }
         // The TTL may have just been changed.

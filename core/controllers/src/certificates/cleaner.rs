@@ -4,8 +4,9 @@
 
 use super::{has_condition, is_issued};
 use crate::{
+    checked_clock::CheckedClock,
     error::{Error, Result},
-    time::{add_seconds, now, until},
+    time::add_seconds,
     writer::{DeleteOptions, Writer},
 };
 use jiff::Timestamp;
@@ -18,6 +19,7 @@ use luthier_macros::async_impl;
 #[derive(Debug)]
 pub(crate) struct CsrCleaner {
     pub(crate) requests: Objects<CertificateSigningRequest>,
+    pub(crate) clock: CheckedClock,
     pub(crate) writer: Writer,
 }
 
@@ -70,7 +72,7 @@ impl ControlLoop for CsrCleaner {
         let Some(expiry) = expires(&request) else {
             return Ok(Next::Done);
         };
-        if let Some(wait) = until(expiry, now(&cx.env)) {
+        if let Some(wait) = self.clock.until(expiry, &cx.env) {
             return Ok(Next::After(wait));
         }
         self.writer

@@ -2,6 +2,7 @@
 
 use crate::{
     accounts::{MissingVerbs, account_of},
+    checked_clock::CheckedClock,
     options::Options,
     pacing::{Pacing, Shared},
     writer::Writer,
@@ -12,7 +13,6 @@ use luthier_kube::{Informers, Recorder};
 use luthier_pki::CertificateAuthority;
 use std::sync::Arc;
 
-pub(super) type IsTimeAgreed = Arc<dyn Fn() -> bool + Send + Sync>;
 type AccountClients = Arc<dyn Fn(&str) -> Client + Send + Sync>;
 
 /// The dependencies and options from which the controllers are built.
@@ -70,7 +70,7 @@ pub struct ControllerContext {
     /// The CA that signs approved CertificateSigningRequests. Without one, the signer does not run.
     pub authority: Option<Arc<CertificateAuthority>>,
     accounts: Option<AccountClients>,
-    pub(super) is_time_agreed: IsTimeAgreed,
+    clock: CheckedClock,
 }
 
 impl std::fmt::Debug for ControllerContext {
@@ -91,7 +91,7 @@ impl ControllerContext {
             options: Options::default(),
             authority: None,
             accounts: None,
-            is_time_agreed: Arc::new(|| true),
+            clock: CheckedClock::new(|| true),
         }
     }
 
@@ -125,7 +125,7 @@ impl ControllerContext {
         mut self,
         is_time_agreed: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.is_time_agreed = Arc::new(is_time_agreed);
+        self.clock = CheckedClock::new(is_time_agreed);
         self
     }
 
@@ -146,7 +146,7 @@ pub(super) struct Scoped<'a> {
     pub(super) authority: Option<Arc<CertificateAuthority>>,
     pub(super) shared: Arc<Shared>,
     writer: Writer,
-    pub(super) context: &'a ControllerContext,
+    context: &'a ControllerContext,
 }
 
 impl<'a> Scoped<'a> {
@@ -175,6 +175,10 @@ impl<'a> Scoped<'a> {
 
     pub(super) fn pacing(&self) -> Pacing {
         Pacing::new(self.shared.clone())
+    }
+
+    pub(super) fn clock(&self) -> CheckedClock {
+        self.context.clock.clone()
     }
 
     pub(super) fn writer(&self) -> Writer {

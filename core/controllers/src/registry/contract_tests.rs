@@ -326,6 +326,7 @@ async fn token_cleaner_passes_the_contract() {
     Work::new("/api/v1/namespaces/kube-system/secrets", token)
         .verify(nobody(), |cx| TokenCleaner {
             tokens: cx.informers.fields(token_cleaner::TOKEN_SELECTOR),
+            clock: cx.clock(),
             writer: cx.writer(),
         })
         .await;

@@ -8,10 +8,11 @@
 
 use super::tokens::{account_name, has_requested_token, is_for, lists};
 use crate::{
+    checked_clock::{CheckedClock, RECHECK_INTERVAL},
     error::{Error, Result},
     finalizers::ignore_obsolete,
     live,
-    time::{add_seconds, now},
+    time::add_seconds,
     writer::{DeleteOptions, Writer},
 };
 use jiff::{Timestamp, civil::Date, tz::Offset};
@@ -31,6 +32,7 @@ const UNUSED_SECONDS: i64 = 365 * 24 * 3600;
 #[derive(Debug)]
 pub(crate) struct LegacyTokenCleaner {
     pub(crate) secrets: Objects<Secret>,
+    pub(crate) clock: CheckedClock,
     pub(crate) writer: Writer,
 }
 
@@ -68,7 +70,9 @@ impl ControlLoop for LegacyTokenCleaner {
         let Some(secret) = self.secrets.get(key) else {
             return Ok(Next::Done);
         };
-        let now = now(&cx.env);
+        let Some(now) = self.clock.now(&cx.env) else {
+            return Ok(Next::After(RECHECK_INTERVAL));
+        };
         let limit = add_seconds(now, -UNUSED_SECONDS);
         if is_unused(&secret, limit) && self.is_abandoned(key, &secret, limit).await? {
             let since = secret.labels().get(INVALID_SINCE);

@@ -66,10 +66,19 @@ impl FaultyCluster {
 
     /// Runs controllers on another clock.
     pub fn run_in(&self, env: Env, options: Options) -> Cancel {
+        self.run_with(env, |context| context.with_options(options))
+    }
+
+    /// Like `run_in`, but lets `configure` change the controllers' context.
+    pub fn run_with(
+        &self,
+        env: Env,
+        configure: impl FnOnce(ControllerContext) -> ControllerContext,
+    ) -> Cancel {
         let client = self.faulty_client();
         let cancel = Cancel::new();
         let informers = Informers::new(env.clone(), client.clone());
-        let context = ControllerContext::new(env.clone(), client, informers).with_options(options);
+        let context = configure(ControllerContext::new(env.clone(), client, informers));
         let mut runner = Runner::new(env.clone());
         register(&mut runner, &context);
         let running = runner.run(cancel.clone());

@@ -7,6 +7,7 @@ mod autoscaling;
 mod budgets;
 mod cascading_deletion;
 mod endpoints;
+mod expiry;
 mod faults;
 mod harness;
 mod local_path;
