@@ -154,7 +154,7 @@ impl ComponentRunner {
         let context = ControllerContext::new(self.env.clone(), client, self.informers.clone());
         #[cfg(feature = "server")]
         let context = match self.server.as_ref().and_then(|it| it.vitals.clone()) {
-            Some(vitals) => context.with_clock_check(move || vitals.is_time_agreed()),
+            Some(vitals) => context.with_server_clocks(move || vitals.clocks()),
             None => context,
         };
         let Some(client_of) = self.accounts.clone() else {

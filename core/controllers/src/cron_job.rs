@@ -9,7 +9,8 @@ use crate::{
     controller_ref,
     error::{Error, Result},
     expectations::Expectations,
-    time::{now, until},
+    server_clocks::ServerClocks,
+    time::{now, requeue, until},
     writer::{DeleteOptions, Writer, subject},
 };
 use jiff::Timestamp;
@@ -31,6 +32,7 @@ pub(crate) struct CronJobController {
     pub(crate) recorder: Recorder,
     /// This controller's writes to Jobs, and to CronJobs.
     pub(crate) expectations: (Expectations<ObjectKey>, Expectations<ObjectKey>),
+    pub(crate) clocks: ServerClocks,
 }
 
 #[async_impl]
@@ -57,6 +59,11 @@ impl ControlLoop for CronJobController {
         let jobs = self.jobs_of(key, &cron).await?;
         let at = now(&cx.env);
         let mut plan = plan::plan(&cron, &jobs, owned_by(&*cron), at);
+        // A run that deletes a Job must be due on every clock.
+        let replacing = plan.create.as_ref().filter(|_| !plan.replace.is_empty());
+        let held = replacing.and_then(|(_, due)| self.clocks.read().until(*due));
+        plan.create.take_if(|_| held.is_some());
+
         if plan.create.is_some() || !plan.trim.is_empty() {
             // A stale status may lack an earlier leader's run, whose Job is active or already gone.
             let live = self.writer.get_live(&*cron).await?;
@@ -91,10 +98,7 @@ impl ControlLoop for CronJobController {
                 .await?;
         }
         started?;
-        Ok(match plan.requeue_at.and_then(|t| until(t, at)) {
-            Some(wait) => Next::After(wait),
-            None => Next::Done,
-        })
+        Ok(requeue([plan.requeue_at.and_then(|t| until(t, at)), held]))
     }
 }
 

@@ -6,8 +6,9 @@ use crate::{
     error::{Error, Result},
     nodes::evict,
     pod_status::{is_active, node},
+    server_clocks::ServerClocks,
     source_index::SourceIndex,
-    time::{add_seconds, now, until},
+    time::{add_seconds, now},
     writer::Writer,
 };
 use jiff::Timestamp;
@@ -32,6 +33,7 @@ pub(crate) struct DeviceTaintEvictionController {
     pods: Objects<TrimmedPod>,
     writer: Writer,
     recorder: Recorder,
+    clocks: ServerClocks,
     /// The controller's start time. Time before it does not count against a toleration.
     started: Timestamp,
 }
@@ -146,8 +148,8 @@ impl ControlLoop for DeviceTaintEvictionController {
         let Some(((at, slice), claim)) = found else {
             return Ok(Next::Done);
         };
-        let now = now(&cx.env);
-        if let Some(wait) = until(at, now) {
+        let clocks = self.clocks.read();
+        if let Some(wait) = clocks.until(at) {
             return Ok(Next::After(wait));
         }
         let (slice, claim) = (
@@ -155,7 +157,8 @@ impl ControlLoop for DeviceTaintEvictionController {
             self.writer.get_live(&*claim).await?,
         );
         let confirmed = slice.and_then(|slice| deadline(claim.as_ref()?, &slice, self.started));
-        let Some(claim) = claim.filter(|_| confirmed.is_some_and(|at| at <= now)) else {
+        let Some(claim) = claim.filter(|_| confirmed.is_some_and(|at| at <= clocks.earliest))
+        else {
             return Ok(Next::After(RETRY_INTERVAL));
         };
         let consumers = claim
@@ -181,7 +184,7 @@ impl ControlLoop for DeviceTaintEvictionController {
                 &pod,
                 "DeletionByDeviceTaintManager",
                 message,
-                now,
+                now(&cx.env),
             )
             .await?
             {
@@ -200,6 +203,7 @@ impl DeviceTaintEvictionController {
         informers: &Informers,
         writer: Writer,
         recorder: Recorder,
+        clocks: ServerClocks,
         started: Timestamp,
     ) -> Self {
         Self {
@@ -210,6 +214,7 @@ impl DeviceTaintEvictionController {
             pods: informers.all(),
             writer,
             recorder,
+            clocks,
             started,
         }
     }

@@ -19,6 +19,7 @@ use crate::{
     pacing::{MAX_HOLD, Pacing},
     pod_control::{Parent, PodControl},
     pod_status::{is_active, replica_changed},
+    server_clocks::ServerClocks,
     time::{now, requeue, until},
     writer::{Writer, subject},
 };
@@ -62,6 +63,7 @@ pub(crate) struct JobController {
     recorder: Recorder,
     expectations: Expectations<ObjectKey>,
     pacing: Pacing,
+    clocks: ServerClocks,
     /// Each Job's UID and backoff state.
     backoffs: Mutex<HashMap<ObjectKey, (String, Backoff)>>,
 }
@@ -73,6 +75,7 @@ impl JobController {
         writer: Writer,
         recorder: Recorder,
         pacing: Pacing,
+        clocks: ServerClocks,
     ) -> Self {
         Self {
             jobs,
@@ -82,6 +85,7 @@ impl JobController {
             recorder,
             expectations: Expectations::new(),
             pacing,
+            clocks,
             backoffs: Mutex::default(),
         }
     }
@@ -214,12 +218,13 @@ impl JobController {
         self.pods.wait_for_own_writes(&parent).await?;
         let pods = self.pods.claim(&parent, |_| true).await?;
         let at = now(&cx.env);
+        let clocks = self.clocks.read();
         let previous = self
             .backoffs()
             .remove(key)
             .filter(|(uid, _)| *uid == parent.owner.uid);
         let mut backoff = previous.unwrap_or_default().1;
-        let mut plan = plan::plan(&job, &pods, &mut backoff, at);
+        let mut plan = plan::plan(&job, &pods, &mut backoff, at, clocks.earliest);
         self.backoffs()
             .insert(key.clone(), (parent.owner.uid.clone(), backoff));
         if !is_caught_up && !plan.is_idle(&job) {
@@ -264,7 +269,8 @@ impl JobController {
         create_result?;
 
         let due = plan.requeue_at.and_then(|t| until(t, at));
-        Ok(requeue([due, deferred, postponed]))
+        let deadline = plan.deadline.and_then(|t| clocks.until(t));
+        Ok(requeue([due, deadline, deferred, postponed]))
     }
 
     /// Writes the status and releases the pods that it counts. If that can wait, returns for how

@@ -266,7 +266,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 runner,
                 CsrCleaner {
                     requests: cx.informers.all(),
-                    clock: cx.clock(),
+                    clocks: cx.clocks(),
                     writer: cx.writer(),
                 },
             );
@@ -283,6 +283,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 cx.writer(),
                 cx.recorder(name),
                 cx.pacing(),
+                cx.clocks(),
             ),
         );
     }),
@@ -328,6 +329,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                 writer: cx.writer(),
                 recorder: cx.recorder(name),
                 expectations: (Expectations::new(), Expectations::new()),
+                clocks: cx.clocks(),
             },
         );
     }),
@@ -336,7 +338,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             runner,
             TtlAfterFinishedController {
                 jobs: cx.informers.all(),
-                clock: cx.clock(),
+                clocks: cx.clocks(),
                 writer: cx.writer(),
             },
         );
@@ -366,7 +368,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             runner,
             TokenCleaner {
                 tokens,
-                clock: cx.clock(),
+                clocks: cx.clocks(),
                 writer: cx.writer(),
             },
         );
@@ -524,7 +526,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         |cx, runner, _| {
             let cleaner = LegacyTokenCleaner {
                 secrets: cx.informers.fields(TOKEN_SECRETS),
-                clock: cx.clock(),
+                clocks: cx.clocks(),
                 writer: cx.writer(),
             };
             add(runner, cleaner);
@@ -565,6 +567,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             &cx.informers,
             cx.writer(),
             cx.recorder(name),
+            cx.clocks(),
             started,
         );
         add(runner, eviction);

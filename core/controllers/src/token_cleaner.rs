@@ -3,8 +3,8 @@
 //! Source: `pkg/controller/bootstrap/tokencleaner.go`.
 
 use crate::{
-    checked_clock::CheckedClock,
     error::{Error, Result},
+    server_clocks::ServerClocks,
     writer::{DeleteOptions, Writer},
 };
 use jiff::Timestamp;
@@ -21,7 +21,7 @@ pub(crate) const TOKEN_SELECTOR: &str =
 #[derive(Debug)]
 pub(crate) struct TokenCleaner {
     pub(crate) tokens: Objects<Secret>,
-    pub(crate) clock: CheckedClock,
+    pub(crate) clocks: ServerClocks,
     pub(crate) writer: Writer,
 }
 
@@ -49,14 +49,14 @@ impl ControlLoop for TokenCleaner {
         s.objects(&self.tokens);
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+    async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(token) = self.tokens.get(key) else {
             return Ok(Next::Done);
         };
         let Some(when) = expires(&token) else {
             return Ok(Next::Done);
         };
-        if let Some(wait) = self.clock.until(when, &cx.env) {
+        if let Some(wait) = self.clocks.read().until(when) {
             return Ok(Next::After(wait));
         }
         self.writer

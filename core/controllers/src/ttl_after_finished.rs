@@ -3,8 +3,8 @@
 //! Source: `pkg/controller/ttlafterfinished/ttlafterfinished_controller.go`.
 
 use crate::{
-    checked_clock::CheckedClock,
     error::{Error, Result},
+    server_clocks::ServerClocks,
     time::add_seconds,
     writer::{DeleteOptions, Writer},
 };
@@ -19,7 +19,7 @@ use luthier_macros::async_impl;
 #[derive(Debug)]
 pub(crate) struct TtlAfterFinishedController {
     pub(crate) jobs: Objects<Job>,
-    pub(crate) clock: CheckedClock,
+    pub(crate) clocks: ServerClocks,
     pub(crate) writer: Writer,
 }
 
@@ -49,7 +49,7 @@ impl ControlLoop for TtlAfterFinishedController {
         s.objects(&self.jobs);
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+    async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
         let job = self
             .jobs
             .get(key)
@@ -57,7 +57,7 @@ impl ControlLoop for TtlAfterFinishedController {
         let Some((job, expiry)) = job.and_then(|j| expires(&j).map(|t| (j, t))) else {
             return Ok(Next::Done);
         };
-        if let Some(wait) = self.clock.until(expiry, &cx.env) {
+        if let Some(wait) = self.clocks.read().until(expiry) {
             return Ok(Next::After(wait));
         }
         // The TTL may have just been changed.

@@ -21,13 +21,11 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use view::{Other, Published, Record, View, decode};
+use view::{Other, Published, Record, START_PATIENCE, View, decode};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 const RECORD_TTL: Duration = Duration::from_secs(20);
-/// The time that servers get to start, as after a power cut.
-const START_PATIENCE: Duration = Duration::from_secs(300);
 /// The time that the others get to report that their disks are slow too.
 const SLOW_PATIENCE: Duration = ROUND_INTERVAL.saturating_mul(2);
 /// The longest delay of a start or a stop.
@@ -57,7 +55,8 @@ const OUTVOTED: u64 = u64::MAX;
 /// while another server is sick or the records cannot be exchanged.
 ///
 /// # Caveats
-/// A server without a monitor is not counted. One that knows no other clock trusts its own.
+/// A server without a monitor is not counted. One that knows no other clock trusts its own, unless
+/// it [expects others](Self::expect_others) or [joiners](Self::expect_joiners).
 pub struct ServerMonitor {
     pub(crate) shared: Arc<Shared>,
     stop: CancelOnDrop,
@@ -70,6 +69,7 @@ pub(crate) struct Shared {
     key: String,
     elections: Vec<String>,
     disk: Box<dyn Fn() -> Option<Sickness> + Send + Sync>,
+    is_alone: Mutex<Box<dyn Fn() -> bool + Send>>,
     view: Mutex<View>,
     /// Cancelled once the clocks of all live servers have been read.
     compared: Cancel,
@@ -95,6 +95,7 @@ impl ServerMonitor {
             prefix,
             elections: elections.iter().map(|it| (*it).to_owned()).collect(),
             disk: Box::new(disk),
+            is_alone: Mutex::new(Box::new(|| false)),
             view: Mutex::default(),
             compared: Cancel::default(),
         };
@@ -127,6 +128,15 @@ impl ServerMonitor {
     pub fn expect_others(&self) {
         let until = self.shared.env.now() + START_PATIENCE;
         lock(&self.shared.view).expects_others_until = Some(until);
+    }
+
+    /// Sets the function that returns whether this is the store's only server. It must not block.
+    ///
+    /// When another joins, no time has [passed](AgreedTime::passed) until its clock has been read
+    /// or it has left, for at most five minutes.
+    pub fn expect_joiners(&self, is_alone: impl Fn() -> bool + Send + 'static) {
+        lock(&self.shared.view).observe_members(is_alone(), self.shared.env.now());
+        *lock(&self.shared.is_alone) = Box::new(is_alone);
     }
 
     /// Returns the time on which this server may act.
@@ -237,9 +247,11 @@ impl Shared {
 
     /// Returns the time of this server's clock, and the verdict on it.
     fn verdict(&self) -> (WallTime, Verdict) {
-        let view = lock(&self.view);
+        let mut view = lock(&self.view);
         let wall = self.env.wall();
-        (wall, view.judge(wall, self.env.now()))
+        let now = self.env.now();
+        view.observe_members(lock(&self.is_alone)(), now);
+        (wall, view.judge(wall, now))
     }
 
     async fn run(&self) {

@@ -74,6 +74,9 @@ impl Vitals {
         if has_peers {
             monitor.expect_others();
         }
+        if let Some(raft) = self.raft.clone() {
+            monitor.expect_joiners(move || raft.serves_alone());
+        }
         self.monitor.get_or_init(|| monitor);
     }
 
@@ -101,12 +104,18 @@ impl Vitals {
         self.monitor.get().is_none_or(|it| it.may_lead(election))
     }
 
-    /// Returns whether most servers, including this one, agree on the time.
+    /// Returns the earliest and the latest time on the clocks that count. Those are this server's
+    /// alone if most servers agree with it.
     #[cfg(feature = "controllers")]
-    pub(crate) fn is_time_agreed(&self) -> bool {
-        let is_agreed = |it: &ServerMonitor| it.time().is_ok_and(|time| time.has_majority());
+    pub(crate) fn clocks(&self) -> std::ops::RangeInclusive<luthier_env::WallTime> {
+        let own = self.env.wall();
         let is_alone = self.raft.as_ref().is_some_and(|raft| raft.serves_alone());
-        is_alone || self.monitor.get().is_none_or(is_agreed)
+        let monitor = self.monitor.get().filter(|_| !is_alone);
+        match monitor.map(ServerMonitor::time) {
+            None => own..=own,
+            Some(Ok(time)) => time.passed..=time.latest,
+            Some(Err(_)) => luthier_env::WallTime(0)..=own,
+        }
     }
 
     /// Returns the store for the API. Once that is [enforced](Self::enforce), its requests fail
@@ -193,7 +202,33 @@ impl Leases for GuardedStore {
 #[cfg(all(test, feature = "controllers"))]
 mod tests {
     use super::*;
+    use luthier_env::{MemoryDisk, WallTime};
     use luthier_store::MemoryStore;
+    use luthier_store_raft::{Network, Options, testing::SimulatedNetwork};
+
+    #[tokio::test(start_paused = true)]
+    async fn server_waits_five_minutes_for_the_clock_of_one_that_joins_without_a_monitor() {
+        let env = Env::simulated(1);
+        let network = SimulatedNetwork::new(&env);
+        let at = |name: &str| Network::new(network.at(name), name).with_name(name);
+        let open = async |network| {
+            let disk = Arc::new(MemoryDisk::new());
+            let store = RaftStore::open_member(&env, disk, Options::default(), network).await;
+            Arc::new(store.unwrap())
+        };
+        let raft = open(at("a")).await;
+        let first = Vitals::new(&env, raft.clone(), Some(raft), "a".into(), vec![]);
+        first.start().await;
+        env.sleep(Duration::from_secs(600)).await;
+        assert_eq!(first.clocks(), env.wall()..=env.wall());
+
+        let _second = open(at("b").with_join(["a"])).await;
+        assert_eq!(first.clocks(), WallTime(0)..=env.wall());
+        env.sleep(Duration::from_secs(280)).await;
+        assert_eq!(first.clocks(), WallTime(0)..=env.wall());
+        env.sleep(Duration::from_secs(20)).await;
+        assert_eq!(first.clocks(), env.wall()..=env.wall());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn server_that_starts_first_waits_only_if_the_store_has_had_others() {
@@ -205,13 +240,13 @@ mod tests {
             vitals
         };
         let first = start("a").await;
-        assert!(first.is_time_agreed());
+        assert_eq!(first.clocks(), env.wall()..=env.wall());
         start("b").await.stop().await;
         first.stop().await;
 
         let returned = start("a").await;
-        assert!(!returned.is_time_agreed());
+        assert_eq!(returned.clocks(), WallTime(0)..=env.wall());
         env.sleep(Duration::from_secs(300)).await;
-        assert!(returned.is_time_agreed());
+        assert_eq!(returned.clocks(), env.wall()..=env.wall());
     }
 }

@@ -4,8 +4,8 @@
 
 use super::{has_condition, is_issued};
 use crate::{
-    checked_clock::CheckedClock,
     error::{Error, Result},
+    server_clocks::ServerClocks,
     time::add_seconds,
     writer::{DeleteOptions, Writer},
 };
@@ -19,7 +19,7 @@ use luthier_macros::async_impl;
 #[derive(Debug)]
 pub(crate) struct CsrCleaner {
     pub(crate) requests: Objects<CertificateSigningRequest>,
-    pub(crate) clock: CheckedClock,
+    pub(crate) clocks: ServerClocks,
     pub(crate) writer: Writer,
 }
 
@@ -65,14 +65,14 @@ impl ControlLoop for CsrCleaner {
         s.objects(&self.requests);
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+    async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(request) = self.requests.get(key) else {
             return Ok(Next::Done);
         };
         let Some(expiry) = expires(&request) else {
             return Ok(Next::Done);
         };
-        if let Some(wait) = self.clock.until(expiry, &cx.env) {
+        if let Some(wait) = self.clocks.read().until(expiry) {
             return Ok(Next::After(wait));
         }
         self.writer

@@ -40,6 +40,8 @@ pub(crate) struct Plan {
     pub(crate) remove_finalizers: Vec<Arc<TrimmedPod>>,
     /// The time at which to requeue if no event arrives.
     pub(crate) requeue_at: Option<Timestamp>,
+    /// The end of `activeDeadlineSeconds`, while the Job runs.
+    pub(crate) deadline: Option<Timestamp>,
 }
 
 impl Plan {
@@ -162,12 +164,13 @@ impl PodSummary<'_> {
 }
 
 /// Computes the plan for an unfinished Job. `pods` are all the pods that it controls. Finished pods
-/// are recorded in `backoff`.
+/// are recorded in `backoff`. The deadline is compared with `passed`, the earliest server's time.
 pub(crate) fn plan(
     job: &Job,
     pods: &[Arc<TrimmedPod>],
     backoff: &mut Backoff,
     at: Timestamp,
+    passed: Timestamp,
 ) -> Plan {
     let Some(spec) = &job.spec else {
         return Plan::default();
@@ -209,8 +212,8 @@ pub(crate) fn plan(
         status.start_time = Some(api_time(at));
     }
     let mut out = Plan::default();
-    let outcome =
-        recorded_outcome(&status).or_else(|| evaluate_outcome(&summary, &status, suspended, at));
+    let outcome = recorded_outcome(&status)
+        .or_else(|| evaluate_outcome(&summary, &status, suspended, passed));
     if let Some(outcome) = &outcome {
         out.delete.clone_from(&summary.active);
         let existing = status.conditions.get_or_insert_default();
@@ -223,8 +226,7 @@ pub(crate) fn plan(
         } else {
             manage(&summary, backoff, &awaiting, &mut out, at);
             let deadline = spec.active_deadline_seconds.zip(status.start_time.as_ref());
-            let deadline = deadline.map(|(s, t)| add_seconds(t.0, s));
-            out.requeue_at = out.requeue_at.into_iter().chain(deadline).min();
+            out.deadline = deadline.map(|(s, t)| add_seconds(t.0, s));
         }
         update_suspended(&mut status, suspended, at);
     }
@@ -380,7 +382,7 @@ fn evaluate_outcome(
     t: &PodSummary<'_>,
     status: &JobStatus,
     suspended: bool,
-    at: Timestamp,
+    passed: Timestamp,
 ) -> Option<Outcome> {
     let spec = t.spec;
     if let Some(message) = t.failure_actions.values().find_map(|v| match v {
@@ -408,7 +410,7 @@ fn evaluate_outcome(
         ));
     }
     let deadline = spec.active_deadline_seconds.zip(status.start_time.as_ref());
-    if !suspended && deadline.is_some_and(|(s, t)| add_seconds(t.0, s) <= at) {
+    if !suspended && deadline.is_some_and(|(s, t)| add_seconds(t.0, s) <= passed) {
         return Some(Outcome::fails(
             "DeadlineExceeded",
             "Job was active longer than specified deadline",

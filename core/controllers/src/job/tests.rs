@@ -41,7 +41,8 @@ impl Harness {
 
     fn reconcile(&mut self) -> Plan {
         let pods: Vec<_> = self.pods.iter().cloned().map(Arc::new).collect();
-        let plan = plan(&self.job, &pods, &mut self.backoff, at(self.now));
+        let now = at(self.now);
+        let plan = plan(&self.job, &pods, &mut self.backoff, now, now);
         let named = |list: &[Arc<TrimmedPod>], p: &TrimmedPod| {
             list.iter().any(|x| x.metadata.uid == p.metadata.uid)
         };
@@ -227,7 +228,7 @@ fn active_deadline_deletes_running_pods_and_fails_the_job() {
         active_deadline_seconds: Some(30),
         ..spec(Some(1), 1)
     });
-    assert_eq!(w.reconcile().requeue_at, Some(at(30)));
+    assert_eq!(w.reconcile().deadline, Some(at(30)));
     w.now = 30;
     let plan = w.reconcile();
     assert_eq!(plan.delete.len(), 1);

@@ -2,16 +2,16 @@
 
 use crate::{
     accounts::{MissingVerbs, account_of},
-    checked_clock::CheckedClock,
     options::Options,
     pacing::{Pacing, Shared},
+    server_clocks::ServerClocks,
     writer::Writer,
 };
 use kube::Client;
-use luthier_env::Env;
+use luthier_env::{Env, WallTime};
 use luthier_kube::{Informers, Recorder};
 use luthier_pki::CertificateAuthority;
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 type AccountClients = Arc<dyn Fn(&str) -> Client + Send + Sync>;
 
@@ -70,7 +70,7 @@ pub struct ControllerContext {
     /// The CA that signs approved CertificateSigningRequests. Without one, the signer does not run.
     pub authority: Option<Arc<CertificateAuthority>>,
     accounts: Option<AccountClients>,
-    clock: CheckedClock,
+    clocks: Option<ServerClocks>,
 }
 
 impl std::fmt::Debug for ControllerContext {
@@ -91,7 +91,7 @@ impl ControllerContext {
             options: Options::default(),
             authority: None,
             accounts: None,
-            clock: CheckedClock::new(|| true),
+            clocks: None,
         }
     }
 
@@ -119,13 +119,17 @@ impl ControllerContext {
         self
     }
 
-    /// Keeps expired tokens, Jobs and CertificateSigningRequests while `is_time_agreed` returns
-    /// `false`, as when the clocks of the cluster's servers differ.
-    pub fn with_clock_check(
+    /// Sets the source of the earliest and the latest time on the clocks of the cluster's servers.
+    /// By default both are the time of `env`.
+    ///
+    /// A token, a Job or a CertificateSigningRequest then expires only once its time has passed on
+    /// every clock. So it is with a Job's deadline, the run of a CronJob that replaces a Job, and an
+    /// eviction for a device taint. For a clock that is unknown, start the range at `WallTime(0)`.
+    pub fn with_server_clocks(
         mut self,
-        is_time_agreed: impl Fn() -> bool + Send + Sync + 'static,
+        read: impl Fn() -> RangeInclusive<WallTime> + Send + Sync + 'static,
     ) -> Self {
-        self.clock = CheckedClock::new(is_time_agreed);
+        self.clocks = Some(ServerClocks::new(read));
         self
     }
 
@@ -177,8 +181,14 @@ impl<'a> Scoped<'a> {
         Pacing::new(self.shared.clone())
     }
 
-    pub(super) fn clock(&self) -> CheckedClock {
-        self.context.clock.clone()
+    pub(super) fn clocks(&self) -> ServerClocks {
+        let env = self.context.env.clone();
+        let own = move || {
+            let now = env.wall();
+            now..=now
+        };
+        let given = self.context.clocks.clone();
+        given.unwrap_or_else(|| ServerClocks::new(own))
     }
 
     pub(super) fn writer(&self) -> Writer {

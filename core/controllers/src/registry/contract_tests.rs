@@ -92,6 +92,7 @@ async fn job_controller_passes_the_contract() {
                 cx.writer(),
                 cx.recorder("test"),
                 cx.pacing(),
+                cx.clocks(),
             )
         })
         .await;
@@ -109,6 +110,7 @@ async fn cron_job_controller_passes_the_contract() {
             writer: cx.writer(),
             recorder: cx.recorder("test"),
             expectations: (Expectations::new(), Expectations::new()),
+            clocks: cx.clocks(),
         })
         .await;
 }
@@ -326,7 +328,7 @@ async fn token_cleaner_passes_the_contract() {
     Work::new("/api/v1/namespaces/kube-system/secrets", token)
         .verify(nobody(), |cx| TokenCleaner {
             tokens: cx.informers.fields(token_cleaner::TOKEN_SELECTOR),
-            clock: cx.clock(),
+            clocks: cx.clocks(),
             writer: cx.writer(),
         })
         .await;

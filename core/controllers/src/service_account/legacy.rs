@@ -8,10 +8,10 @@
 
 use super::tokens::{account_name, has_requested_token, is_for, lists};
 use crate::{
-    checked_clock::{CheckedClock, RECHECK_INTERVAL},
     error::{Error, Result},
     finalizers::ignore_obsolete,
     live,
+    server_clocks::ServerClocks,
     time::add_seconds,
     writer::{DeleteOptions, Writer},
 };
@@ -32,7 +32,7 @@ const UNUSED_SECONDS: i64 = 365 * 24 * 3600;
 #[derive(Debug)]
 pub(crate) struct LegacyTokenCleaner {
     pub(crate) secrets: Objects<Secret>,
-    pub(crate) clock: CheckedClock,
+    pub(crate) clocks: ServerClocks,
     pub(crate) writer: Writer,
 }
 
@@ -66,18 +66,16 @@ impl ControlLoop for LegacyTokenCleaner {
         s.objects(&self.secrets);
     }
 
-    async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+    async fn reconcile(&self, _: &Ctx, key: &ObjectKey) -> Result<Next> {
         let Some(secret) = self.secrets.get(key) else {
             return Ok(Next::Done);
         };
-        let Some(now) = self.clock.now(&cx.env) else {
-            return Ok(Next::After(RECHECK_INTERVAL));
-        };
-        let limit = add_seconds(now, -UNUSED_SECONDS);
+        let clocks = self.clocks.read();
+        let limit = add_seconds(clocks.earliest, -UNUSED_SECONDS);
         if is_unused(&secret, limit) && self.is_abandoned(key, &secret, limit).await? {
             let since = secret.labels().get(INVALID_SINCE);
             match since.filter(|day| day.parse::<Date>().is_ok()) {
-                None => self.invalidate(&secret, now).await?,
+                None => self.invalidate(&secret, clocks.latest).await?,
                 Some(day) if is_before(day, limit) => {
                     self.writer
                         .delete_unchanged(

@@ -1,114 +1,215 @@
-//! The expiry of join tokens, Jobs and CertificateSigningRequests while a server's clock is set.
+//! Expiries, deadlines and evictions while the clocks of two servers differ.
 
-use crate::faults::FaultyCluster;
+use crate::faults::{FaultyCluster, JOBS, PODS, SECRETS, pod};
 use k8s_openapi::ByteString;
 use luthier_controllers::Options;
-use luthier_env::SkewedClock;
+use luthier_env::{Clock, SkewedClock};
 use luthier_pki::{CertificateTemplate, Credentials};
-use serde_json::json;
-use std::{
-    sync::{
-        Arc, Once,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use serde_json::{Value, json};
+use std::{sync::Arc, time::Duration};
 
-const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
-const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
+const TOKENS: &str = "/api/v1/namespaces/kube-system/secrets";
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+const CRON_JOBS: &str = "/apis/batch/v1/namespaces/default/cronjobs";
+const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+const SLICES: &str = "/apis/resource.k8s.io/v1/resourceslices";
 const NAME: &str = "bootstrap-token-abcdef";
 const DAY_SECONDS: u64 = 86_400;
 const WEEK_NANOS: i64 = 7 * 86_400 * 1_000_000_000;
 
-/// Each controller, and the collection from which it deletes.
-const CLEANERS: [(&str, &str); 3] = [
-    ("token-cleaner-controller", SECRETS),
-    ("ttl-after-finished-controller", JOBS),
-    ("certificatesigningrequest-cleaner-controller", REQUESTS),
-];
+/// Runs `controller` on the clock that it returns, beside a server with the right time.
+fn run(cluster: &FaultyCluster, controller: &str) -> Arc<SkewedClock> {
+    let right = cluster.inner.env.clone();
+    let clock = Arc::new(SkewedClock::new(right.clock().clone(), 0));
+    let env = right.node("server", Some(clock.clone()));
+    let own = clock.clone();
+    let read = move || {
+        let (own, other) = (own.wall(), right.wall());
+        own.min(other)..=own.max(other)
+    };
 
-/// Starts a cluster without controllers, with an object in each collection that expires in a day.
-async fn start() -> FaultyCluster {
+    let options = Options::default().with_controllers([controller]);
+    cluster.run_with(env, |context| {
+        context.with_options(options).with_server_clocks(read)
+    });
+    clock
+}
+
+/// Causes a reconcile of the object `NAME`.
+async fn touch(cluster: &FaultyCluster, collection: &str) {
+    let patch = json!({ "metadata": { "labels": { "touched": "yes" } } });
+    cluster.patch(collection, NAME, patch).await;
+}
+
+/// Checks that `controller`, which watches `owners`, deletes the only object in `victims` after a
+/// day, although its clock is a week ahead for a while.
+async fn check_deletion(cluster: &FaultyCluster, controller: &str, owners: &str, victims: &str) {
+    let clock = run(cluster, controller);
+    cluster.sleep(5).await;
+    let [victim] = &cluster.items(victims).await[..] else {
+        panic!("expected one object in {victims}");
+    };
+    let name = victim["metadata"]["name"].as_str().unwrap();
+    let is_kept = async || {
+        let object = cluster.get(victims, name).await;
+        !object.is_null() && object["metadata"]["deletionTimestamp"].is_null()
+    };
+
+    clock.jump(WEEK_NANOS);
+    touch(cluster, owners).await;
+    cluster.sleep(60).await;
+    assert!(is_kept().await, "deleted by the wrong clock");
+
+    clock.jump(-WEEK_NANOS);
+    cluster.sleep(DAY_SECONDS - 120).await;
+    assert!(is_kept().await, "deleted early");
+    cluster.sleep(120).await;
+    assert!(!is_kept().await, "deleted late");
+}
+
+fn job(mut spec: Value) -> Value {
+    let pod = json!({ "restartPolicy": "Never", "containers": [{ "name": "a", "image": "a" }] });
+    spec["template"] = json!({ "spec": pod });
+    json!({ "metadata": { "name": NAME }, "spec": spec })
+}
+
+async fn set_status(cluster: &FaultyCluster, collection: &str, status: Value) {
+    let patch = json!({ "status": status });
+    let name = format!("{NAME}/status");
+    cluster.patch(collection, &name, patch).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_expires_once_its_time_has_passed_on_every_clock() {
     let cluster = FaultyCluster::idle(0).await;
-    let metadata = json!({ "name": NAME });
     let now = luthier_kube::time(cluster.inner.env.wall());
-
     let data = json!({ "expiration": (now.0 + Duration::from_secs(DAY_SECONDS)).to_string() });
     let kind = "bootstrap.kubernetes.io/token";
-    let token = json!({ "metadata": metadata, "type": kind, "stringData": data });
-    cluster.create(SECRETS, token).await;
+    let token = json!({ "metadata": { "name": NAME }, "type": kind, "stringData": data });
+    cluster.create(TOKENS, token).await;
 
-    let pod = json!({ "restartPolicy": "Never", "containers": [{ "name": "a", "image": "a" }] });
-    let spec = json!({ "ttlSecondsAfterFinished": DAY_SECONDS, "template": { "spec": pod } });
-    let job = json!({ "metadata": metadata, "spec": spec });
-    cluster.create(JOBS, job).await;
+    check_deletion(&cluster, "token-cleaner-controller", TOKENS, TOKENS).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_job_expires_once_its_time_has_passed_on_every_clock() {
+    let cluster = FaultyCluster::idle(0).await;
+    let spec = json!({ "ttlSecondsAfterFinished": DAY_SECONDS });
+    cluster.create(JOBS, job(spec)).await;
+    let now = luthier_kube::time(cluster.inner.env.wall());
     let condition = |kind| json!({ "type": kind, "status": "True", "lastTransitionTime": now });
     let conditions = ["FailureTarget", "Failed"].map(condition);
-    let ended = json!({ "status": { "startTime": now, "conditions": conditions } });
-    cluster.patch(JOBS, &format!("{NAME}/status"), ended).await;
+    let ended = json!({ "startTime": now, "conditions": conditions });
+    set_status(&cluster, JOBS, ended).await;
 
+    check_deletion(&cluster, "ttl-after-finished-controller", JOBS, JOBS).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn signing_request_expires_once_its_time_has_passed_on_every_clock() {
+    let cluster = FaultyCluster::idle(0).await;
     let (pem, _) = Credentials::request(&CertificateTemplate::client("user")).unwrap();
     let pem = ByteString(pem.into_bytes());
     let spec = json!({ "request": pem, "signerName": "example.com/a", "usages": ["client auth"] });
-    let request = json!({ "metadata": metadata, "spec": spec });
+    let request = json!({ "metadata": { "name": NAME }, "spec": spec });
     cluster.create(REQUESTS, request).await;
-    cluster
+
+    let controller = "certificatesigningrequest-cleaner-controller";
+    check_deletion(&cluster, controller, REQUESTS, REQUESTS).await;
 }
 
-/// Runs `controller` on `clock`, with `check` in place of the comparison with other servers.
-fn run(
-    cluster: &FaultyCluster,
-    controller: &str,
-    clock: Arc<SkewedClock>,
-    check: impl Fn() -> bool + Send + Sync + 'static,
-) {
-    let options = Options::default().with_controllers([controller]);
-    cluster.run_with(cluster.inner.env.node("server", Some(clock)), |context| {
-        context.with_options(options).with_clock_check(check)
+#[tokio::test(start_paused = true)]
+async fn job_loses_its_pod_once_its_deadline_has_passed_on_every_clock() {
+    let cluster = FaultyCluster::idle(0).await;
+    let spec = json!({ "activeDeadlineSeconds": DAY_SECONDS });
+    cluster.create(JOBS, job(spec)).await;
+
+    check_deletion(&cluster, "job-controller", JOBS, PODS).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_job_replaces_its_job_once_the_next_is_due_on_every_clock() {
+    let cluster = FaultyCluster::idle(0).await;
+    let mut active = job(json!({}));
+    let template = json!({ "spec": active["spec"] });
+    let spec = json!({
+        "schedule": "@every 24h", "concurrencyPolicy": "Replace", "jobTemplate": template,
     });
-}
+    let cron = json!({ "metadata": { "name": NAME }, "spec": spec });
+    let cron = cluster.create(CRON_JOBS, cron).await;
+    active["metadata"]["ownerReferences"] = json!([{
+        "apiVersion": "batch/v1", "kind": "CronJob", "name": NAME, "controller": true,
+        "uid": cron["metadata"]["uid"],
+    }]);
+    let active = cluster.create(JOBS, active).await;
+    let listed = json!({ "name": NAME, "namespace": "default", "uid": active["metadata"]["uid"] });
+    set_status(&cluster, CRON_JOBS, json!({ "active": [listed] })).await;
 
-async fn is_kept(cluster: &FaultyCluster, collection: &str) -> bool {
-    let object = cluster.get(collection, NAME).await;
-    !object.is_null() && object["metadata"]["deletionTimestamp"].is_null()
-}
-
-#[tokio::test(start_paused = true)]
-async fn nothing_expires_by_a_clock_that_jumps_ahead_just_after_its_check() {
-    for (controller, collection) in CLEANERS {
-        let cluster = start().await;
-        let clock = Arc::new(SkewedClock::new(cluster.inner.env.clock().clone(), 0));
-        let jump = Once::new();
-        run(&cluster, controller, clock.clone(), move || {
-            let was_right = !jump.is_completed();
-            jump.call_once(|| clock.jump(WEEK_NANOS));
-            was_right
-        });
-
-        cluster.sleep(60).await;
-        assert!(is_kept(&cluster, collection).await, "{controller}");
-    }
+    check_deletion(&cluster, "cronjob-controller", CRON_JOBS, JOBS).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn objects_expire_on_time_by_a_clock_that_is_set_right_between_two_checks() {
-    for (controller, collection) in CLEANERS {
-        let cluster = start().await;
-        let right = cluster.inner.env.clock().clone();
-        let clock = Arc::new(SkewedClock::new(right, WEEK_NANOS));
-        let checks = AtomicU32::new(0);
-        run(&cluster, controller, clock.clone(), move || {
-            let earlier_checks = checks.fetch_add(1, Relaxed);
-            if earlier_checks == 1 {
-                clock.jump(-WEEK_NANOS);
-            }
-            earlier_checks > 0
-        });
+async fn device_taint_evicts_once_the_toleration_has_ended_on_every_clock() {
+    let cluster = FaultyCluster::idle(0).await;
+    let taint = json!({ "key": "broken", "effect": "NoExecute" });
+    let spec = json!({
+        "driver": "example.com", "nodeName": "node",
+        "pool": { "name": "pool", "generation": 1, "resourceSliceCount": 1 },
+        "devices": [{ "name": "gpu", "taints": [taint] }],
+    });
+    let slice = json!({ "metadata": { "name": NAME }, "spec": spec });
+    cluster.create(SLICES, slice).await;
 
-        cluster.sleep(DAY_SECONDS - 60).await;
-        assert!(is_kept(&cluster, collection).await, "{controller}");
-        cluster.sleep(120).await;
-        assert!(!is_kept(&cluster, collection).await, "{controller}");
-    }
+    let user = cluster.create(PODS, pod("user", "node", json!({}))).await;
+    let request = json!({ "name": "gpu", "exactly": { "deviceClassName": "gpu" } });
+    let spec = json!({ "devices": { "requests": [request] } });
+    let claim = json!({ "metadata": { "name": NAME }, "spec": spec });
+    cluster.create(CLAIMS, claim).await;
+    let result = json!({
+        "request": "gpu", "driver": "example.com", "pool": "pool", "device": "gpu",
+        "tolerations": [{
+            "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": DAY_SECONDS,
+        }],
+    });
+    let allocated = json!({
+        "allocation": { "devices": { "results": [result] } },
+        "reservedFor": [{ "resource": "pods", "name": "user", "uid": user["metadata"]["uid"] }],
+    });
+    set_status(&cluster, CLAIMS, allocated).await;
+
+    check_deletion(&cluster, "device-taint-eviction-controller", CLAIMS, PODS).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn legacy_token_is_invalidated_once_a_year_has_passed_on_every_clock() {
+    let controller = "legacy-serviceaccount-token-cleaner-controller";
+    let two_years = 105 * WEEK_NANOS;
+    let cluster = FaultyCluster::idle(0).await;
+    let tracking = json!({
+        "metadata": { "name": "kube-apiserver-legacy-service-account-token-tracking" },
+        "data": { "since": "2000-01-01" },
+    });
+    let maps = "/api/v1/namespaces/kube-system/configmaps";
+    cluster.create(maps, tracking).await;
+    let account = json!({ "metadata": { "name": "old" }, "secrets": [{ "name": NAME }] });
+    let accounts = "/api/v1/namespaces/default/serviceaccounts";
+    cluster.create(accounts, account).await;
+    let annotations = json!({ "kubernetes.io/service-account.name": "old" });
+    let metadata = json!({ "name": NAME, "annotations": annotations });
+    let token = json!({ "metadata": metadata, "type": "kubernetes.io/service-account-token" });
+    cluster.create(SECRETS, token).await;
+    let is_invalid = async || {
+        let token = cluster.get(SECRETS, NAME).await;
+        token["metadata"]["labels"]["kubernetes.io/legacy-token-invalid-since"].is_string()
+    };
+
+    let clock = run(&cluster, controller);
+    clock.jump(two_years);
+    cluster.sleep(60).await;
+    assert!(!is_invalid().await);
+
+    let alone = cluster.inner.env.node("alone", Some(clock));
+    cluster.run_in(alone, Options::default().with_controllers([controller]));
+    cluster.sleep(60).await;
+    assert!(is_invalid().await);
 }

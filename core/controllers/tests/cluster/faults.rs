@@ -233,6 +233,7 @@ impl FaultyCluster {
 
 pub const NAMESPACES: &str = "/api/v1/namespaces";
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
+pub const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 pub const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 pub const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 

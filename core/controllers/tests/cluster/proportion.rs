@@ -1,7 +1,7 @@
 //! Work in proportion to the change, counted in requests and reconciles.
 
 use crate::{
-    faults::{FaultyCluster, NAMESPACES, PODS, named, pod},
+    faults::{FaultyCluster, JOBS, NAMESPACES, PODS, named, pod},
     harness::TestCluster,
 };
 use k8s_openapi::api::{
@@ -15,7 +15,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 pub const APPS: &str = "/apis/apps/v1/namespaces/default";
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
-const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 const NODES: &str = "/api/v1/nodes";
 pub const SERVICES: &str = "/api/v1/namespaces/default/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";

@@ -519,4 +519,9 @@ impl Server {
     pub(super) fn acceptor(&self) -> tokio_rustls::TlsAcceptor {
         self.backend.tls.server.clone().into()
     }
+
+    pub(super) fn has_agreed_time(&self) -> bool {
+        let time = self.backend.monitor.time();
+        time.is_ok_and(|time| time.has_majority())
+    }
 }

@@ -9,6 +9,8 @@ use luthier_store::{KeyValue, LeaseId, Revision};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 
+/// The time that servers get to start, as after a power cut.
+pub(super) const START_PATIENCE: Duration = Duration::from_secs(300);
 /// The longest time between two reads within which a new record still counts as just written.
 const MAX_READ_GAP: Duration = Duration::from_secs(20);
 /// The change of a clock from which it counts as set.
@@ -40,10 +42,21 @@ pub(super) struct View {
     /// The last time on which several servers agreed.
     majority: Option<Sample>,
     pub(super) expects_others_until: Option<MonotonicTime>,
+    members: Members,
     pub(super) own: Option<Published>,
     pub(super) lease: Option<LeaseId>,
     pub(super) must_ask: bool,
     pub(super) disk_sick_since: Option<MonotonicTime>,
+}
+
+/// What the store's own list of members has shown.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Members {
+    /// This server has not been alone, or the store has no such list.
+    #[default]
+    Unknown,
+    Alone,
+    JoinedAt(MonotonicTime),
 }
 
 pub(super) struct Other {
@@ -103,6 +116,14 @@ impl View {
         }
     }
 
+    pub(super) fn observe_members(&mut self, is_alone: bool, now: MonotonicTime) {
+        if is_alone {
+            self.members = Members::Alone;
+        } else if self.members == Members::Alone {
+            self.members = Members::JoinedAt(now);
+        }
+    }
+
     pub(super) fn remember_majority(&mut self, wall: WallTime, now: MonotonicTime) {
         let wall = match self.judge(wall, now) {
             _ if self.others.is_empty() => return,
@@ -121,7 +142,8 @@ impl View {
             let recent = self.majority.filter(|it| now - it.1 < MAJORITY_MEMORY);
             others.extend(advance(recent).map(Some));
         }
-        let is_expecting = self.expects_others_until.is_some_and(|until| now < until);
+        let is_expecting = self.expects_others_until.is_some_and(|until| now < until)
+            || matches!(self.members, Members::JoinedAt(at) if now < at + START_PATIENCE);
         if others.is_empty() && (is_expecting || self.read_at.is_none()) {
             others.push(None);
         }
@@ -172,4 +194,24 @@ impl Sample {
 /// A value that is no record counts as no server.
 pub(super) fn decode(kv: &KeyValue) -> Option<Record> {
     serde_json::from_slice(&kv.value).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_trusts_its_clock_again_once_a_joiner_has_left() {
+        let env = luthier_env::Env::real();
+        let (wall, now) = (env.wall(), env.now());
+        let mut view = View::default();
+        view.observe("own", &[], now, now);
+
+        let mut is_trusted = |is_alone| {
+            view.observe_members(is_alone, now);
+            view.judge(wall, now) == Verdict::Right
+        };
+        let verdicts = [false, true, false, true].map(&mut is_trusted);
+        assert_eq!(verdicts, [true, true, false, true]);
+    }
 }

@@ -243,6 +243,28 @@ fn server_that_joins_a_week_ahead_unlists_no_other() {
 }
 
 #[test]
+fn single_server_stops_trusting_its_clock_as_soon_as_another_joins() {
+    with_servers(0, true, async |fleet| {
+        let builder = |number| {
+            let machine = fleet.machines.boot(&format!("s{number}"));
+            Server::builder::<Batch>(&machine, &address(number))
+        };
+        let first = builder(1).start().await.unwrap();
+        assert!(first.has_agreed_time());
+
+        let joining = builder(2).with_join(FIRST, &first.token(Role::Server));
+        let watching = async {
+            while first.store().serves_alone() {
+                fleet.sim.env.sleep(Duration::from_micros(100)).await;
+            }
+            assert!(!first.has_agreed_time());
+        };
+        let (second, ()) = futures::join!(joining.start(), watching);
+        assert!(second.unwrap().has_agreed_time() && first.has_agreed_time());
+    });
+}
+
+#[test]
 fn server_that_started_a_week_ahead_serves_once_its_clock_is_set() {
     with_servers(0, true, async |mut fleet| {
         fleet.machines.sicken("s1", AHEAD);

@@ -127,6 +127,8 @@ impl Membership {
                 if members.iter().any(|it| is_other(it) && has_monitor(it)) {
                     monitor.expect_others();
                 }
+                let raft = store.clone();
+                monitor.expect_joiners(move || raft.serves_alone());
 
                 let backend = Backend {
                     monitor,
