@@ -21,7 +21,8 @@ use luthier_kube::{
     KubeSources, ObjectKey, Objects, Recorder, controller_of, owned_by, version_of,
 };
 use luthier_macros::async_impl;
-use std::sync::Arc;
+use plan::Plan;
+use std::{sync::Arc, time::Duration};
 
 /// The controller that creates each CronJob's Jobs when they are due and trims its history.
 #[derive(Debug)]
@@ -57,13 +58,7 @@ impl ControlLoop for CronJobController {
             return Ok(Next::Done);
         };
         let jobs = self.jobs_of(key, &cron).await?;
-        let at = now(&cx.env);
-        let mut plan = plan::plan(&cron, &jobs, owned_by(&*cron), at);
-        // A run that deletes a Job must be due on every clock.
-        let replacing = plan.create.as_ref().filter(|_| !plan.replace.is_empty());
-        let held = replacing.and_then(|(_, due)| self.clocks.read().until(*due));
-        plan.create.take_if(|_| held.is_some());
-
+        let (mut plan, wait) = self.plan(&cron, &jobs, now(&cx.env));
         if plan.create.is_some() || !plan.trim.is_empty() {
             // A stale status may lack an earlier leader's run, whose Job is active or already gone.
             let live = self.writer.get_live(&*cron).await?;
@@ -98,11 +93,26 @@ impl ControlLoop for CronJobController {
                 .await?;
         }
         started?;
-        Ok(requeue([plan.requeue_at.and_then(|t| until(t, at)), held]))
+        Ok(requeue([wait]))
     }
 }
 
 impl CronJobController {
+    /// Returns the plan, and the time until the next. A run that would replace a Job is planned by
+    /// the earliest of the servers' clocks instead of `now`.
+    fn plan(&self, cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> (Plan, Option<Duration>) {
+        let plan = plan::plan(cron, jobs, owned_by(cron), now);
+        if plan.replace.is_empty() {
+            let wait = plan.requeue_at.and_then(|at| until(at, now));
+            return (plan, wait);
+        }
+
+        let clocks = self.clocks.read();
+        let plan = plan::plan(cron, jobs, owned_by(cron), clocks.earliest);
+        let wait = plan.requeue_at.and_then(|at| clocks.until(at));
+        (plan, wait)
+    }
+
     /// Returns the Jobs that `cron` controls or lists as active.
     async fn jobs_of(&self, key: &ObjectKey, cron: &CronJob) -> Result<Vec<Arc<Job>>> {
         let mut jobs = controller_ref::dependents(&self.jobs, cron);

@@ -239,7 +239,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
             let i = &cx.informers;
             add(
                 runner,
-                CsrApprover::new(i, cx.writer(), cx.writer_as(SERVING_APPROVER)),
+                CsrApprover::new(i, cx.clocks(), cx.writer(), cx.writer_as(SERVING_APPROVER)),
             );
         },
     ),

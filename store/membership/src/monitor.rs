@@ -21,7 +21,7 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use view::{Other, Published, Record, START_PATIENCE, View, decode};
+use view::{Other, Published, Record, View, decode};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +56,7 @@ const OUTVOTED: u64 = u64::MAX;
 ///
 /// # Caveats
 /// A server without a monitor is not counted. One that knows no other clock trusts its own, unless
-/// it [expects others](Self::expect_others) or [joiners](Self::expect_joiners).
+/// it [expects others](Self::expect_others).
 pub struct ServerMonitor {
     pub(crate) shared: Arc<Shared>,
     stop: CancelOnDrop,
@@ -69,7 +69,7 @@ pub(crate) struct Shared {
     key: String,
     elections: Vec<String>,
     disk: Box<dyn Fn() -> Option<Sickness> + Send + Sync>,
-    is_alone: Mutex<Box<dyn Fn() -> bool + Send>>,
+    is_alone: Mutex<Option<Box<dyn Fn() -> bool + Send>>>,
     view: Mutex<View>,
     /// Cancelled once the clocks of all live servers have been read.
     compared: Cancel,
@@ -95,7 +95,7 @@ impl ServerMonitor {
             prefix,
             elections: elections.iter().map(|it| (*it).to_owned()).collect(),
             disk: Box::new(disk),
-            is_alone: Mutex::new(Box::new(|| false)),
+            is_alone: Mutex::default(),
             view: Mutex::default(),
             compared: Cancel::default(),
         };
@@ -126,17 +126,15 @@ impl ServerMonitor {
     /// Declares that the store has other servers with a monitor, which may not have started yet.
     /// Until one has, no time has [passed](AgreedTime::passed), for at most five minutes.
     pub fn expect_others(&self) {
-        let until = self.shared.env.now() + START_PATIENCE;
-        lock(&self.shared.view).expects_others_until = Some(until);
+        lock(&self.shared.view).expects_others_since = Some(self.shared.env.now());
     }
 
-    /// Sets the function that returns whether this is the store's only server. It must not block.
+    /// Like [`expect_others`](Self::expect_others), for a store with a list of members: others are
+    /// expected while `is_alone` returns `false`, and the five minutes begin anew after each join.
     ///
-    /// When another joins, no time has [passed](AgreedTime::passed) until its clock has been read
-    /// or it has left, for at most five minutes.
-    pub fn expect_joiners(&self, is_alone: impl Fn() -> bool + Send + 'static) {
-        lock(&self.shared.view).observe_members(is_alone(), self.shared.env.now());
-        *lock(&self.shared.is_alone) = Box::new(is_alone);
+    /// `is_alone` runs under the monitor's lock, so it must neither block nor call the monitor.
+    pub fn expect_others_unless(&self, is_alone: impl Fn() -> bool + Send + 'static) {
+        *lock(&self.shared.is_alone) = Some(Box::new(is_alone));
     }
 
     /// Returns the time on which this server may act.
@@ -250,7 +248,9 @@ impl Shared {
         let mut view = lock(&self.view);
         let wall = self.env.wall();
         let now = self.env.now();
-        view.observe_members(lock(&self.is_alone)(), now);
+        if let Some(is_alone) = &*lock(&self.is_alone) {
+            view.observe_members(is_alone(), now);
+        }
         (wall, view.judge(wall, now))
     }
 

@@ -67,15 +67,10 @@ impl Vitals {
         );
         let monitor = starting.await;
 
-        let has_peers = match &self.raft {
-            Some(raft) => raft.has_peers().await,
-            None => self.has_been_shared(&monitor).await,
-        };
-        if has_peers {
-            monitor.expect_others();
-        }
         if let Some(raft) = self.raft.clone() {
-            monitor.expect_joiners(move || raft.serves_alone());
+            monitor.expect_others_unless(move || raft.serves_alone());
+        } else if self.has_been_shared(&monitor).await {
+            monitor.expect_others();
         }
         self.monitor.get_or_init(|| monitor);
     }
@@ -108,13 +103,15 @@ impl Vitals {
     /// alone if most servers agree with it.
     #[cfg(feature = "controllers")]
     pub(crate) fn clocks(&self) -> std::ops::RangeInclusive<luthier_env::WallTime> {
+        use luthier_env::WallTime;
+
         let own = self.env.wall();
         let is_alone = self.raft.as_ref().is_some_and(|raft| raft.serves_alone());
         let monitor = self.monitor.get().filter(|_| !is_alone);
         match monitor.map(ServerMonitor::time) {
             None => own..=own,
             Some(Ok(time)) => time.passed..=time.latest,
-            Some(Err(_)) => luthier_env::WallTime(0)..=own,
+            Some(Err(_)) => WallTime(0)..=WallTime(u64::MAX),
         }
     }
 

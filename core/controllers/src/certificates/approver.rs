@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
+    server_clocks::ServerClocks,
     source_index::SourceIndex,
     time::{api_time, now, until},
     writer::Writer,
@@ -45,6 +46,7 @@ pub(crate) struct CsrApprover {
     by_node: SourceIndex<CertificateSigningRequest>,
     nodes: Objects<Node>,
     claims: NameClaims,
+    clocks: ServerClocks,
     writer: Writer,
     /// The writer that may approve serving certificates.
     serving_writer: Writer,
@@ -104,7 +106,7 @@ impl ControlLoop for CsrApprover {
         match key {
             Key::NodeName(name) => self.claim_name(cx, name).await?,
             Key::Request(key) => match self.requests.get(key) {
-                Some(request) if has_lapsed(&request, now(&cx.env)) => {}
+                Some(request) if has_lapsed(&request, self.clocks.read().earliest) => {}
                 Some(request) if self.claims.of(&request).is_none() => {
                     if let Some(message) = self.approval(&request).await? {
                         self.decide(cx, &request, APPROVED, message).await?;
@@ -143,7 +145,12 @@ fn requesting_node(request: &CertificateSigningRequest) -> Option<&str> {
 }
 
 impl CsrApprover {
-    pub(crate) fn new(informers: &Informers, writer: Writer, serving_writer: Writer) -> Self {
+    pub(crate) fn new(
+        informers: &Informers,
+        clocks: ServerClocks,
+        writer: Writer,
+        serving_writer: Writer,
+    ) -> Self {
         let claims = NameClaims::default();
         let parsed = claims.clone();
         let nodes_of = move |request: &CertificateSigningRequest| {
@@ -157,6 +164,7 @@ impl CsrApprover {
             by_node: SourceIndex::new(informers.all(), nodes_of),
             nodes: informers.all(),
             claims,
+            clocks,
             writer,
             serving_writer,
         }
@@ -201,7 +209,7 @@ impl CsrApprover {
             };
             // The cache may not contain the latest approval yet.
             match self.writer.get_live(&*request).await? {
-                Some(request) if has_lapsed(&request, now(&cx.env)) => {}
+                Some(request) if has_lapsed(&request, self.clocks.read().earliest) => {}
                 Some(request) if is_pending(&request) => pending.push((request, claim)),
                 Some(request) if holds_name(&request) && claim.registered => {
                     let release = |r: &mut CertificateSigningRequest| {

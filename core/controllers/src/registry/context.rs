@@ -122,9 +122,9 @@ impl ControllerContext {
     /// Sets the source of the earliest and the latest time on the clocks of the cluster's servers.
     /// By default both are the time of `env`.
     ///
-    /// A token, a Job or a CertificateSigningRequest then expires only once its time has passed on
-    /// every clock. So it is with a Job's deadline, the run of a CronJob that replaces a Job, and an
-    /// eviction for a device taint. For a clock that is unknown, start the range at `WallTime(0)`.
+    /// What cannot be undone waits until its time has passed on every clock: the expiry of a token,
+    /// a Job or a CertificateSigningRequest, a Job's deadline, a CronJob's replacement of a Job,
+    /// and an eviction for a device taint. While a clock is unknown, start at `WallTime(0)`.
     pub fn with_server_clocks(
         mut self,
         read: impl Fn() -> RangeInclusive<WallTime> + Send + Sync + 'static,

@@ -1,12 +1,17 @@
 //! Expiries, deadlines and evictions while the clocks of two servers differ.
 
-use crate::faults::{FaultyCluster, JOBS, PODS, SECRETS, pod};
-use k8s_openapi::ByteString;
+use crate::{
+    faults::{FaultyCluster, JOBS, PODS, SECRETS, pod},
+    harness::from,
+};
+use k8s_openapi::{ByteString, api::certificates::v1::CertificateSigningRequest};
+use kube::Api;
+use luthier_apiserver::Identity;
 use luthier_controllers::Options;
 use luthier_env::{Clock, SkewedClock};
 use luthier_pki::{CertificateTemplate, Credentials};
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 const TOKENS: &str = "/api/v1/namespaces/kube-system/secrets";
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -119,6 +124,33 @@ async fn signing_request_expires_once_its_time_has_passed_on_every_clock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn signing_request_holds_its_node_name_while_only_one_clock_has_it_expired() {
+    let cluster = FaultyCluster::idle(0).await;
+    let joiner = cluster.inner.server.client(Identity::new("joiner"));
+    let requests = Api::<CertificateSigningRequest>::all(joiner);
+    let decision = async |name: &str| {
+        let (pem, _) = Credentials::request(&CertificateTemplate::kubelet_client("node")).unwrap();
+        let spec = json!({
+            "request": ByteString(pem.into_bytes()),
+            "signerName": "kubernetes.io/kube-apiserver-client-kubelet",
+            "usages": ["digital signature", "client auth"],
+        });
+        let request = from(json!({ "metadata": { "name": name }, "spec": spec }));
+        requests
+            .create(&Default::default(), &request)
+            .await
+            .unwrap();
+        cluster.sleep(5).await;
+        cluster.get(REQUESTS, name).await["status"]["conditions"][0]["type"].clone()
+    };
+
+    let clock = run(&cluster, "certificatesigningrequest-approving-controller");
+    assert_eq!(decision("first").await, "Approved");
+    clock.jump(WEEK_NANOS);
+    assert_eq!(decision("second").await, "Denied");
+}
+
+#[tokio::test(start_paused = true)]
 async fn job_loses_its_pod_once_its_deadline_has_passed_on_every_clock() {
     let cluster = FaultyCluster::idle(0).await;
     let spec = json!({ "activeDeadlineSeconds": DAY_SECONDS });
@@ -146,6 +178,27 @@ async fn cron_job_replaces_its_job_once_the_next_is_due_on_every_clock() {
     set_status(&cluster, CRON_JOBS, json!({ "active": [listed] })).await;
 
     check_deletion(&cluster, "cronjob-controller", CRON_JOBS, JOBS).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_job_keeps_replacing_its_job_while_the_clocks_stay_minutes_apart() {
+    let cluster = FaultyCluster::idle(0).await;
+    let spec = json!({
+        "schedule": "* * * * *", "concurrencyPolicy": "Replace", "startingDeadlineSeconds": 15,
+        "jobTemplate": { "spec": job(json!({}))["spec"] },
+    });
+    let cron = json!({ "metadata": { "name": NAME }, "spec": spec });
+    cluster.create(CRON_JOBS, cron).await;
+    run(&cluster, "cronjob-controller").jump(150_000_000_000);
+    cluster.sleep(300).await;
+
+    let mut names = BTreeSet::new();
+    for _ in 0..5 {
+        cluster.sleep(60).await;
+        let cron = cluster.get(CRON_JOBS, NAME).await;
+        names.insert(cron["status"]["active"][0]["name"].to_string());
+    }
+    assert_eq!(names.len(), 5, "{names:?}");
 }
 
 #[tokio::test(start_paused = true)]

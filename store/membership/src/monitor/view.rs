@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 
 /// The time that servers get to start, as after a power cut.
-pub(super) const START_PATIENCE: Duration = Duration::from_secs(300);
+const START_PATIENCE: Duration = Duration::from_secs(300);
 /// The longest time between two reads within which a new record still counts as just written.
 const MAX_READ_GAP: Duration = Duration::from_secs(20);
 /// The change of a clock from which it counts as set.
@@ -41,22 +41,11 @@ pub(super) struct View {
     pub(super) others: BTreeMap<Vec<u8>, Other>,
     /// The last time on which several servers agreed.
     majority: Option<Sample>,
-    pub(super) expects_others_until: Option<MonotonicTime>,
-    members: Members,
+    pub(super) expects_others_since: Option<MonotonicTime>,
     pub(super) own: Option<Published>,
     pub(super) lease: Option<LeaseId>,
     pub(super) must_ask: bool,
     pub(super) disk_sick_since: Option<MonotonicTime>,
-}
-
-/// What the store's own list of members has shown.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Members {
-    /// This server has not been alone, or the store has no such list.
-    #[default]
-    Unknown,
-    Alone,
-    JoinedAt(MonotonicTime),
 }
 
 pub(super) struct Other {
@@ -117,11 +106,8 @@ impl View {
     }
 
     pub(super) fn observe_members(&mut self, is_alone: bool, now: MonotonicTime) {
-        if is_alone {
-            self.members = Members::Alone;
-        } else if self.members == Members::Alone {
-            self.members = Members::JoinedAt(now);
-        }
+        let since = self.expects_others_since.unwrap_or(now);
+        self.expects_others_since = (!is_alone).then_some(since);
     }
 
     pub(super) fn remember_majority(&mut self, wall: WallTime, now: MonotonicTime) {
@@ -142,8 +128,7 @@ impl View {
             let recent = self.majority.filter(|it| now - it.1 < MAJORITY_MEMORY);
             others.extend(advance(recent).map(Some));
         }
-        let is_expecting = self.expects_others_until.is_some_and(|until| now < until)
-            || matches!(self.members, Members::JoinedAt(at) if now < at + START_PATIENCE);
+        let is_expecting = (self.expects_others_since).is_some_and(|at| now < at + START_PATIENCE);
         if others.is_empty() && (is_expecting || self.read_at.is_none()) {
             others.push(None);
         }
@@ -212,6 +197,6 @@ mod tests {
             view.judge(wall, now) == Verdict::Right
         };
         let verdicts = [false, true, false, true].map(&mut is_trusted);
-        assert_eq!(verdicts, [true, true, false, true]);
+        assert_eq!(verdicts, [false, true, false, true]);
     }
 }

@@ -26,7 +26,7 @@ use luthier_membership::{
     check_remote_join,
 };
 use luthier_pki::JoinToken;
-use luthier_store::{Limits, MemberStatus, Store};
+use luthier_store::{Limits, Store};
 use luthier_store_raft::{Network, RaftStore, Sickness};
 use std::{
     net::{IpAddr, SocketAddr},
@@ -122,13 +122,12 @@ impl Membership {
                 let disk = move || raft.sickness();
                 let monitor =
                     monitor(machine, store.clone(), member.authority(), ports, disk).await;
-                let members = store.members().await.unwrap_or_default();
-                let is_other = |it: &MemberStatus| it.id != store.member() && it.votes;
-                if members.iter().any(|it| is_other(it) && has_monitor(it)) {
-                    monitor.expect_others();
+                let mut others = store.members().await.unwrap_or_default();
+                others.retain(|it| it.id != store.member());
+                if others.is_empty() || others.iter().any(has_monitor) {
+                    let raft = store.clone();
+                    monitor.expect_others_unless(move || raft.serves_alone());
                 }
-                let raft = store.clone();
-                monitor.expect_joiners(move || raft.serves_alone());
 
                 let backend = Backend {
                     monitor,
