@@ -9,8 +9,9 @@ use crate::{
     controller_ref,
     error::{Error, Result},
     expectations::Expectations,
-    server_clocks::ServerClocks,
-    time::{now, requeue, until},
+    job::is_finished,
+    server_clocks::{ClockRange, ServerClocks},
+    time::{now, requeue},
     writer::{DeleteOptions, Writer, subject},
 };
 use jiff::Timestamp;
@@ -21,8 +22,7 @@ use luthier_kube::{
     KubeSources, ObjectKey, Objects, Recorder, controller_of, owned_by, version_of,
 };
 use luthier_macros::async_impl;
-use plan::Plan;
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 /// The controller that creates each CronJob's Jobs when they are due and trims its history.
 #[derive(Debug)]
@@ -58,7 +58,8 @@ impl ControlLoop for CronJobController {
             return Ok(Next::Done);
         };
         let jobs = self.jobs_of(key, &cron).await?;
-        let (mut plan, wait) = self.plan(&cron, &jobs, now(&cx.env));
+        let clocks = self.clocks_for(cx, &cron, &jobs);
+        let mut plan = plan::plan(&cron, &jobs, owned_by(&*cron), clocks.earliest);
         if plan.create.is_some() || !plan.trim.is_empty() {
             // A stale status may lack an earlier leader's run, whose Job is active or already gone.
             let live = self.writer.get_live(&*cron).await?;
@@ -93,24 +94,24 @@ impl ControlLoop for CronJobController {
                 .await?;
         }
         started?;
-        Ok(requeue([wait]))
+        Ok(requeue([plan.requeue_at.and_then(|at| clocks.until(at))]))
     }
 }
 
 impl CronJobController {
-    /// Returns the plan, and the time until the next. A run that would replace a Job is planned by
-    /// the earliest of the servers' clocks instead of `now`.
-    fn plan(&self, cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> (Plan, Option<Duration>) {
-        let plan = plan::plan(cron, jobs, owned_by(cron), now);
-        if plan.replace.is_empty() {
-            let wait = plan.requeue_at.and_then(|at| until(at, now));
-            return (plan, wait);
+    /// Returns the clocks on which a run must be due: all servers' if it may replace a Job, and
+    /// otherwise this one's.
+    fn clocks_for(&self, cx: &Ctx, cron: &CronJob, jobs: &[Arc<Job>]) -> ClockRange {
+        let is_replacing = cron.spec.concurrency_policy.as_deref() == Some("Replace");
+        if is_replacing && jobs.iter().any(|job| !is_finished(job)) {
+            return self.clocks.read();
         }
 
-        let clocks = self.clocks.read();
-        let plan = plan::plan(cron, jobs, owned_by(cron), clocks.earliest);
-        let wait = plan.requeue_at.and_then(|at| clocks.until(at));
-        (plan, wait)
+        let now = now(&cx.env);
+        ClockRange {
+            earliest: now,
+            latest: now,
+        }
     }
 
     /// Returns the Jobs that `cron` controls or lists as active.

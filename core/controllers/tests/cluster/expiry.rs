@@ -1,7 +1,7 @@
 //! Expiries, deadlines and evictions while the clocks of two servers differ.
 
 use crate::{
-    faults::{FaultyCluster, JOBS, PODS, SECRETS, pod},
+    faults::{FaultyCluster, JOBS, PODS, SECRETS, named, pod},
     harness::from,
 };
 use k8s_openapi::{ByteString, api::certificates::v1::CertificateSigningRequest};
@@ -18,9 +18,17 @@ const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 const CRON_JOBS: &str = "/apis/batch/v1/namespaces/default/cronjobs";
 const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
 const SLICES: &str = "/apis/resource.k8s.io/v1/resourceslices";
+const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const NAME: &str = "bootstrap-token-abcdef";
 const DAY_SECONDS: u64 = 86_400;
 const WEEK_NANOS: i64 = 7 * 86_400 * 1_000_000_000;
+
+/// Starts a cluster without controllers, in which pods can be created.
+async fn start() -> FaultyCluster {
+    let cluster = FaultyCluster::idle(0).await;
+    cluster.create(ACCOUNTS, named("default")).await;
+    cluster
+}
 
 /// Runs `controller` on the clock that it returns, beside a server with the right time.
 fn run(cluster: &FaultyCluster, controller: &str) -> Arc<SkewedClock> {
@@ -86,7 +94,7 @@ async fn set_status(cluster: &FaultyCluster, collection: &str, status: Value) {
 
 #[tokio::test(start_paused = true)]
 async fn token_expires_once_its_time_has_passed_on_every_clock() {
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
     let now = luthier_kube::time(cluster.inner.env.wall());
     let data = json!({ "expiration": (now.0 + Duration::from_secs(DAY_SECONDS)).to_string() });
     let kind = "bootstrap.kubernetes.io/token";
@@ -98,7 +106,7 @@ async fn token_expires_once_its_time_has_passed_on_every_clock() {
 
 #[tokio::test(start_paused = true)]
 async fn finished_job_expires_once_its_time_has_passed_on_every_clock() {
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
     let spec = json!({ "ttlSecondsAfterFinished": DAY_SECONDS });
     cluster.create(JOBS, job(spec)).await;
     let now = luthier_kube::time(cluster.inner.env.wall());
@@ -112,7 +120,7 @@ async fn finished_job_expires_once_its_time_has_passed_on_every_clock() {
 
 #[tokio::test(start_paused = true)]
 async fn signing_request_expires_once_its_time_has_passed_on_every_clock() {
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
     let (pem, _) = Credentials::request(&CertificateTemplate::client("user")).unwrap();
     let pem = ByteString(pem.into_bytes());
     let spec = json!({ "request": pem, "signerName": "example.com/a", "usages": ["client auth"] });
@@ -125,7 +133,17 @@ async fn signing_request_expires_once_its_time_has_passed_on_every_clock() {
 
 #[tokio::test(start_paused = true)]
 async fn signing_request_holds_its_node_name_while_only_one_clock_has_it_expired() {
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
+    let group = "rbac.authorization.k8s.io";
+    let binding = json!({
+        "metadata": { "name": "joiner" },
+        "roleRef": { "apiGroup": group, "kind": "ClusterRole", "name": "cluster-admin" },
+        "subjects": [{ "apiGroup": group, "kind": "User", "name": "joiner" }],
+    });
+    let bindings = format!("/apis/{group}/v1/clusterrolebindings");
+    cluster.create(&bindings, binding).await;
+    cluster.sleep(1).await;
+
     let joiner = cluster.inner.server.client(Identity::new("joiner"));
     let requests = Api::<CertificateSigningRequest>::all(joiner);
     let decision = async |name: &str| {
@@ -152,7 +170,7 @@ async fn signing_request_holds_its_node_name_while_only_one_clock_has_it_expired
 
 #[tokio::test(start_paused = true)]
 async fn job_loses_its_pod_once_its_deadline_has_passed_on_every_clock() {
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
     let spec = json!({ "activeDeadlineSeconds": DAY_SECONDS });
     cluster.create(JOBS, job(spec)).await;
 
@@ -161,7 +179,7 @@ async fn job_loses_its_pod_once_its_deadline_has_passed_on_every_clock() {
 
 #[tokio::test(start_paused = true)]
 async fn cron_job_replaces_its_job_once_the_next_is_due_on_every_clock() {
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
     let mut active = job(json!({}));
     let template = json!({ "spec": active["spec"] });
     let spec = json!({
@@ -182,7 +200,7 @@ async fn cron_job_replaces_its_job_once_the_next_is_due_on_every_clock() {
 
 #[tokio::test(start_paused = true)]
 async fn cron_job_keeps_replacing_its_job_while_the_clocks_stay_minutes_apart() {
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
     let spec = json!({
         "schedule": "* * * * *", "concurrencyPolicy": "Replace", "startingDeadlineSeconds": 15,
         "jobTemplate": { "spec": job(json!({}))["spec"] },
@@ -203,7 +221,7 @@ async fn cron_job_keeps_replacing_its_job_while_the_clocks_stay_minutes_apart() 
 
 #[tokio::test(start_paused = true)]
 async fn device_taint_evicts_once_the_toleration_has_ended_on_every_clock() {
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
     let taint = json!({ "key": "broken", "effect": "NoExecute" });
     let spec = json!({
         "driver": "example.com", "nodeName": "node",
@@ -237,7 +255,7 @@ async fn device_taint_evicts_once_the_toleration_has_ended_on_every_clock() {
 async fn legacy_token_is_invalidated_once_a_year_has_passed_on_every_clock() {
     let controller = "legacy-serviceaccount-token-cleaner-controller";
     let two_years = 105 * WEEK_NANOS;
-    let cluster = FaultyCluster::idle(0).await;
+    let cluster = start().await;
     let tracking = json!({
         "metadata": { "name": "kube-apiserver-legacy-service-account-token-tracking" },
         "data": { "since": "2000-01-01" },
@@ -245,8 +263,7 @@ async fn legacy_token_is_invalidated_once_a_year_has_passed_on_every_clock() {
     let maps = "/api/v1/namespaces/kube-system/configmaps";
     cluster.create(maps, tracking).await;
     let account = json!({ "metadata": { "name": "old" }, "secrets": [{ "name": NAME }] });
-    let accounts = "/api/v1/namespaces/default/serviceaccounts";
-    cluster.create(accounts, account).await;
+    cluster.create(ACCOUNTS, account).await;
     let annotations = json!({ "kubernetes.io/service-account.name": "old" });
     let metadata = json!({ "name": NAME, "annotations": annotations });
     let token = json!({ "metadata": metadata, "type": "kubernetes.io/service-account-token" });
