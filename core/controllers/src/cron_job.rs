@@ -9,9 +9,8 @@ use crate::{
     controller_ref,
     error::{Error, Result},
     expectations::Expectations,
-    job::is_finished,
-    server_clocks::{ClockRange, ServerClocks},
-    time::{now, requeue},
+    server_clocks::ServerClocks,
+    time::{now, requeue, until},
     writer::{DeleteOptions, Writer, subject},
 };
 use jiff::Timestamp;
@@ -58,8 +57,8 @@ impl ControlLoop for CronJobController {
             return Ok(Next::Done);
         };
         let jobs = self.jobs_of(key, &cron).await?;
-        let clocks = self.clocks_for(cx, &cron, &jobs);
-        let mut plan = plan::plan(&cron, &jobs, owned_by(&*cron), clocks.earliest);
+        let at = now(&cx.env);
+        let mut plan = plan::plan(&cron, &jobs, owned_by(&*cron), at);
         if plan.create.is_some() || !plan.trim.is_empty() {
             // A stale status may lack an earlier leader's run, whose Job is active or already gone.
             let live = self.writer.get_live(&*cron).await?;
@@ -94,26 +93,16 @@ impl ControlLoop for CronJobController {
                 .await?;
         }
         started?;
-        Ok(requeue([plan.requeue_at.and_then(|at| clocks.until(at))]))
+
+        let Some(due) = plan.requeue_at else {
+            return Ok(Next::Done);
+        };
+        // If this server's clock is behind another, it may be set forward during the wait.
+        Ok(requeue([until(due, at), self.clocks.read().until(due)]))
     }
 }
 
 impl CronJobController {
-    /// Returns the clocks on which a run must be due: all servers' if it may replace a Job, and
-    /// otherwise this one's.
-    fn clocks_for(&self, cx: &Ctx, cron: &CronJob, jobs: &[Arc<Job>]) -> ClockRange {
-        let is_replacing = cron.spec.concurrency_policy.as_deref() == Some("Replace");
-        if is_replacing && jobs.iter().any(|job| !is_finished(job)) {
-            return self.clocks.read();
-        }
-
-        let now = now(&cx.env);
-        ClockRange {
-            earliest: now,
-            latest: now,
-        }
-    }
-
     /// Returns the Jobs that `cron` controls or lists as active.
     async fn jobs_of(&self, key: &ObjectKey, cron: &CronJob) -> Result<Vec<Arc<Job>>> {
         let mut jobs = controller_ref::dependents(&self.jobs, cron);

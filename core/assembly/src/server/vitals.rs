@@ -110,8 +110,9 @@ impl Vitals {
         let monitor = self.monitor.get().filter(|_| !is_alone);
         match monitor.map(ServerMonitor::time) {
             None => own..=own,
-            Some(Ok(time)) => time.passed..=time.latest,
-            Some(Err(_)) => WallTime(0)..=WallTime(u64::MAX),
+            Some(Ok(time)) if time.passed > WallTime(0) => time.passed..=time.latest,
+            // Another clock is unread, or this one is wrong.
+            Some(_) => WallTime(0)..=WallTime(u64::MAX),
         }
     }
 
@@ -203,6 +204,8 @@ mod tests {
     use luthier_store::MemoryStore;
     use luthier_store_raft::{Network, Options, testing::SimulatedNetwork};
 
+    const UNKNOWN: std::ops::RangeInclusive<WallTime> = WallTime(0)..=WallTime(u64::MAX);
+
     #[tokio::test(start_paused = true)]
     async fn server_waits_five_minutes_for_the_clock_of_one_that_joins_without_a_monitor() {
         let env = Env::simulated(1);
@@ -220,9 +223,9 @@ mod tests {
         assert_eq!(first.clocks(), env.wall()..=env.wall());
 
         let _second = open(at("b").with_join(["a"])).await;
-        assert_eq!(first.clocks(), WallTime(0)..=env.wall());
+        assert_eq!(first.clocks(), UNKNOWN);
         env.sleep(Duration::from_secs(280)).await;
-        assert_eq!(first.clocks(), WallTime(0)..=env.wall());
+        assert_eq!(first.clocks(), UNKNOWN);
         env.sleep(Duration::from_secs(20)).await;
         assert_eq!(first.clocks(), env.wall()..=env.wall());
     }
@@ -242,7 +245,7 @@ mod tests {
         first.stop().await;
 
         let returned = start("a").await;
-        assert_eq!(returned.clocks(), WallTime(0)..=env.wall());
+        assert_eq!(returned.clocks(), UNKNOWN);
         env.sleep(Duration::from_secs(300)).await;
         assert_eq!(returned.clocks(), env.wall()..=env.wall());
     }

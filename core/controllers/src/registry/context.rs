@@ -123,8 +123,8 @@ impl ControllerContext {
     /// By default both are the time of `env`.
     ///
     /// What cannot be undone waits until its time has passed on every clock: the expiry of a token,
-    /// a Job or a CertificateSigningRequest, a Job's deadline, a CronJob's replacement of a Job,
-    /// and an eviction for a device taint. While a clock is unknown, start at `WallTime(0)`.
+    /// a Job or a CertificateSigningRequest, a Job's deadline, and an eviction for a device
+    /// taint. While a clock is unknown, return `WallTime(0)..=WallTime(u64::MAX)`.
     pub fn with_server_clocks(
         mut self,
         read: impl Fn() -> RangeInclusive<WallTime> + Send + Sync + 'static,

@@ -11,7 +11,7 @@ use luthier_controllers::Options;
 use luthier_env::{Clock, SkewedClock};
 use luthier_pki::{CertificateTemplate, Credentials};
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 const TOKENS: &str = "/api/v1/namespaces/kube-system/secrets";
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -178,45 +178,23 @@ async fn job_loses_its_pod_once_its_deadline_has_passed_on_every_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cron_job_replaces_its_job_once_the_next_is_due_on_every_clock() {
+async fn cron_job_runs_on_time_once_a_clock_that_was_behind_is_set() {
     let cluster = start().await;
-    let mut active = job(json!({}));
-    let template = json!({ "spec": active["spec"] });
-    let spec = json!({
-        "schedule": "@every 24h", "concurrencyPolicy": "Replace", "jobTemplate": template,
-    });
-    let cron = json!({ "metadata": { "name": NAME }, "spec": spec });
-    let cron = cluster.create(CRON_JOBS, cron).await;
-    active["metadata"]["ownerReferences"] = json!([{
-        "apiVersion": "batch/v1", "kind": "CronJob", "name": NAME, "controller": true,
-        "uid": cron["metadata"]["uid"],
-    }]);
-    let active = cluster.create(JOBS, active).await;
-    let listed = json!({ "name": NAME, "namespace": "default", "uid": active["metadata"]["uid"] });
-    set_status(&cluster, CRON_JOBS, json!({ "active": [listed] })).await;
-
-    check_deletion(&cluster, "cronjob-controller", CRON_JOBS, JOBS).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn cron_job_keeps_replacing_its_job_while_the_clocks_stay_minutes_apart() {
-    let cluster = start().await;
-    let spec = json!({
-        "schedule": "* * * * *", "concurrencyPolicy": "Replace", "startingDeadlineSeconds": 15,
-        "jobTemplate": { "spec": job(json!({}))["spec"] },
-    });
+    let template = json!({ "spec": job(json!({}))["spec"] });
+    let spec = json!({ "schedule": "@every 1m", "jobTemplate": template });
     let cron = json!({ "metadata": { "name": NAME }, "spec": spec });
     cluster.create(CRON_JOBS, cron).await;
-    run(&cluster, "cronjob-controller").jump(150_000_000_000);
-    cluster.sleep(300).await;
 
-    let mut names = BTreeSet::new();
-    for _ in 0..5 {
-        cluster.sleep(60).await;
-        let cron = cluster.get(CRON_JOBS, NAME).await;
-        names.insert(cron["status"]["active"][0]["name"].to_string());
-    }
-    assert_eq!(names.len(), 5, "{names:?}");
+    let clock = run(&cluster, "cronjob-controller");
+    clock.jump(-WEEK_NANOS);
+    cluster.sleep(70).await;
+    assert!(cluster.items(JOBS).await.is_empty());
+
+    clock.jump(WEEK_NANOS);
+    cluster.sleep(15).await;
+    assert_eq!(cluster.items(JOBS).await.len(), 1);
+    cluster.sleep(40).await;
+    assert_eq!(cluster.items(JOBS).await.len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
