@@ -22,6 +22,9 @@ use std::{
 #[derive(Debug)]
 struct Schema<'a> {
     server: &'a Mutex<Postgres>,
+    /// Held during a login. The cases share a thread, on which unoptimized SCRAM takes so long
+    /// that eight logins at once exceed the store's timeout on a busy machine.
+    login: &'a tokio::sync::Mutex<()>,
     name: String,
     url: String,
 }
@@ -29,6 +32,7 @@ struct Schema<'a> {
 #[async_trait]
 impl Fixture for Schema<'_> {
     async fn open(&self) -> Arc<dyn Store> {
+        let _turn = self.login.lock().await;
         Arc::new(connect(&self.url).await)
     }
 
@@ -62,9 +66,11 @@ async fn verify(server: Postgres, url: &str, implementation: &str) {
     server.configure("synchronous_commit", "off");
     server.configure("wal_writer_delay", "10s");
     let server = &Mutex::new(server);
+    let login = &tokio::sync::Mutex::new(());
     let run = async |(index, case): (usize, &TestCase)| {
         let schema = Schema {
             server,
+            login,
             name: format!("case_{index}"),
             url: format!("{url}?schema=case_{index}"),
         };
