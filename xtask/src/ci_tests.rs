@@ -2,7 +2,8 @@
 
 use crate::{process::root, test_repository::Repository};
 use std::{
-    fs::{self, File},
+    fs::{self, File, Permissions},
+    os::unix::{fs::PermissionsExt, process::CommandExt},
     path::PathBuf,
     process::Command,
     time::Duration,
@@ -16,10 +17,14 @@ fn main() {
     assert!(include_str!("../page.md") == "right", "wrong page");
     Command::new("cargo").args(["build", "--examples"]).status().unwrap();
     Command::new("target/debug/examples/demo").status().expect("missing example");
-    if std::env::var_os("INTERRUPT").is_some() {
-        Command::new("sh").args(["-c", "kill -9 $PPID"]).status().unwrap();
-    }
 }"#;
+/// Under `INTERRUPT`, this linker leaves an empty example and kills the whole run.
+const LINKER: &str = r#"#!/bin/sh
+cc "$@" || exit
+for arg; do
+    case "$INTERRUPT $previous $arg" in "1 -o "*/examples/*) : >"$arg" && kill -9 0 ;; esac
+    previous=$arg
+done"#;
 const MANIFEST: &str = "[workspace]\n[package]\nname = 'xtask'\nedition = '2024'\n";
 const BROKEN_LIBRARY: &str = "pub const WORKS: bool = false;";
 
@@ -107,14 +112,41 @@ fn uncommitted_change_is_tested_in_place() {
 }
 
 #[test]
+fn run_that_is_killed_while_linking_leaves_its_builds_until_the_machine_restarts() {
+    let project = project();
+    let config = "alias.xtask = 'run --'\ntarget.'cfg(unix)'.linker = './linker'";
+    project.write(".cargo/config.toml", config);
+    project.write("linker", LINKER);
+    fs::set_permissions(project.path().join("linker"), Permissions::from_mode(0o755)).unwrap();
+    project.commit();
+    let interrupt = |start| {
+        let mut ci = ci(&project);
+        assert_run(ci.env("INTERRUPT", "1").process_group(0), false, &[start]);
+    };
+
+    interrupt(", cold");
+    assert_run(&mut ci(&project), true, &[", warm"]);
+
+    // The example is linked again although its source is as in the last whole build.
+    project.write("examples/demo.rs", "fn main() { println!(\"other\") }");
+    project.commit();
+    interrupt(", warm");
+    project.git(&["reset", "--hard", "HEAD~"]);
+    assert_run(&mut ci(&project), true, &[", warm"]);
+
+    fs::write(kept(&project).join("unfinished"), "another boot").unwrap();
+    assert_run(&mut ci(&project), true, &[", cold", "has restarted"]);
+}
+
+#[test]
 fn run_starts_empty_if_the_kept_files_are_in_doubt() {
     let project = warm_project();
     let assert_cold = |command: &mut Command, why| {
         assert_run(command, true, &[", cold", why, "Compiling"]);
     };
 
-    assert_run(ci(&project).env("INTERRUPT", "1"), false, &[", warm"]);
-    assert_cold(&mut ci(&project), "interrupted");
+    fs::remove_file(kept(&project).join("settings")).unwrap();
+    assert_cold(&mut ci(&project), "checkout was interrupted");
 
     let built = File::open(kept(&project).join("checkout/target/debug/xtask")).unwrap();
     let modified = built.metadata().unwrap().modified().unwrap();
