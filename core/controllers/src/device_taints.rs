@@ -17,6 +17,7 @@ use k8s_openapi::api::resource::v1::{
     ResourceSlice,
 };
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_env::{Env, MonotonicTime};
 use luthier_kube::{Informers, ObjectKey, Objects, ObjectsExt, Recorder, TrimmedPod, key_of};
 use luthier_macros::async_impl;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -35,7 +36,7 @@ pub(crate) struct DeviceTaintEvictionController {
     recorder: Recorder,
     clocks: ServerClocks,
     /// The controller's start time. Time before it does not count against a toleration.
-    started: Timestamp,
+    started: MonotonicTime,
 }
 
 /// Returns the index value of a slice's pool.
@@ -141,10 +142,11 @@ impl ControlLoop for DeviceTaintEvictionController {
     }
 
     async fn reconcile(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        let started = self.start_time(&cx.env);
         let found = self
             .claims
             .get(key)
-            .and_then(|claim| Some((self.earliest(&claim)?, claim)));
+            .and_then(|claim| Some((self.earliest(&claim, started)?, claim)));
         let Some(((at, slice), claim)) = found else {
             return Ok(Next::Done);
         };
@@ -156,7 +158,7 @@ impl ControlLoop for DeviceTaintEvictionController {
             self.writer.get_live(&*slice).await?,
             self.writer.get_live(&*claim).await?,
         );
-        let confirmed = slice.and_then(|slice| deadline(claim.as_ref()?, &slice, self.started));
+        let confirmed = slice.and_then(|slice| deadline(claim.as_ref()?, &slice, started));
         let Some(claim) = claim.filter(|_| confirmed.is_some_and(|at| at <= clocks.earliest))
         else {
             return Ok(Next::After(RETRY_INTERVAL));
@@ -204,7 +206,7 @@ impl DeviceTaintEvictionController {
         writer: Writer,
         recorder: Recorder,
         clocks: ServerClocks,
-        started: Timestamp,
+        started: MonotonicTime,
     ) -> Self {
         Self {
             claims: informers.optional(),
@@ -219,9 +221,20 @@ impl DeviceTaintEvictionController {
         }
     }
 
+    /// Returns the time of the start on the wall clock, which may have been set since.
+    fn start_time(&self, env: &Env) -> Timestamp {
+        let wall = now(env);
+        let uptime = env.now() - self.started;
+        wall.checked_sub(uptime).unwrap_or(Timestamp::MIN)
+    }
+
     /// Returns a claim's earliest deadline and the slice that sets it. Only the newest generation
     /// of a pool counts.
-    fn earliest(&self, claim: &ResourceClaim) -> Option<(Timestamp, Arc<ResourceSlice>)> {
+    fn earliest(
+        &self,
+        claim: &ResourceClaim,
+        started: Timestamp,
+    ) -> Option<(Timestamp, Arc<ResourceSlice>)> {
         let pools = pools_of(claim);
         let slices = Vec::from_iter(pools.iter().flat_map(|pool| self.slices_by_pool.get(pool)));
         let is_outdated = |old: &ResourceSlice| {
@@ -232,7 +245,7 @@ impl DeviceTaintEvictionController {
         };
         let all = slices
             .iter()
-            .filter_map(|s| Some((deadline(claim, s, self.started)?, s.clone())));
+            .filter_map(|s| Some((deadline(claim, s, started)?, s.clone())));
         all.filter(|(_, slice)| !is_outdated(slice))
             .min_by_key(|(at, _)| *at)
     }

@@ -253,6 +253,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
                         requests: cx.informers.all(),
                         authority: authority.clone(),
                         max_lifetime: cx.options.certificate_duration,
+                        clocks: cx.clocks(),
                         writer: cx.writer(),
                     },
                 );
@@ -562,7 +563,7 @@ const CONTROLLERS: &[(&str, InitFn)] = &[
         );
     }),
     ("device-taint-eviction-controller", |cx, runner, name| {
-        let started = crate::time::now(&cx.env);
+        let started = cx.env.now();
         let eviction = DeviceTaintEvictionController::new(
             &cx.informers,
             cx.writer(),

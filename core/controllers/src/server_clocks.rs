@@ -9,19 +9,25 @@ use luthier_env::WallTime;
 use std::{fmt, ops::RangeInclusive, sync::Arc, time::Duration};
 
 /// The longest wait while only some clocks have passed a time, since the others may be set.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The range of a clock that is unknown.
+const ANY_TIME: RangeInclusive<WallTime> = WallTime(0)..=WallTime(u64::MAX);
 
 /// The wall clocks of the cluster's servers.
 #[derive(Clone)]
-pub(crate) struct ServerClocks(Arc<dyn Fn() -> RangeInclusive<WallTime> + Send + Sync>);
+pub(crate) struct ServerClocks(Arc<dyn Fn() -> Option<RangeInclusive<WallTime>> + Send + Sync>);
 
 impl ServerClocks {
-    pub(crate) fn new(read: impl Fn() -> RangeInclusive<WallTime> + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(
+        read: impl Fn() -> Option<RangeInclusive<WallTime>> + Send + Sync + 'static,
+    ) -> Self {
         Self(Arc::new(read))
     }
 
     pub(crate) fn read(&self) -> ClockRange {
-        let (earliest, latest) = (self.0)().into_inner();
+        let range = (self.0)().unwrap_or(ANY_TIME);
+        let (earliest, latest) = range.into_inner();
         ClockRange {
             earliest: luthier_kube::time(earliest.min(latest)).0,
             latest: luthier_kube::time(earliest.max(latest)).0,
@@ -64,5 +70,11 @@ mod tests {
         };
         let waits = [0, 3, 100, 160].map(|due| clocks.until(at(due)).map(|it| it.as_secs()));
         assert_eq!(waits, [None, Some(3), Some(10), Some(60)]);
+    }
+
+    #[test]
+    fn no_time_has_passed_while_a_clock_is_unknown() {
+        let unknown = ServerClocks::new(|| None).read();
+        assert_eq!(unknown.until(at(0)), Some(RECHECK_INTERVAL));
     }
 }

@@ -100,20 +100,17 @@ impl Vitals {
     }
 
     /// Returns the earliest and the latest time on the clocks that count. Those are this server's
-    /// alone if most servers agree with it.
+    /// alone if most servers agree with it. Returns `None` while another clock is unread, or this
+    /// one is wrong.
     #[cfg(feature = "controllers")]
-    pub(crate) fn clocks(&self) -> std::ops::RangeInclusive<luthier_env::WallTime> {
-        use luthier_env::WallTime;
-
-        let own = self.env.wall();
+    pub(crate) fn clocks(&self) -> Option<std::ops::RangeInclusive<luthier_env::WallTime>> {
         let is_alone = self.raft.as_ref().is_some_and(|raft| raft.serves_alone());
-        let monitor = self.monitor.get().filter(|_| !is_alone);
-        match monitor.map(ServerMonitor::time) {
-            None => own..=own,
-            Some(Ok(time)) if time.passed > WallTime(0) => time.passed..=time.latest,
-            // Another clock is unread, or this one is wrong.
-            Some(_) => WallTime(0)..=WallTime(u64::MAX),
-        }
+        let time = match self.monitor.get().filter(|_| !is_alone) {
+            Some(monitor) => monitor.time().ok()?,
+            None => self.env.wall().into(),
+        };
+        // No time has passed while a clock is unread.
+        (time.passed.0 > 0).then_some(time.passed..=time.latest)
     }
 
     /// Returns the store for the API. Once that is [enforced](Self::enforce), its requests fail
@@ -200,11 +197,9 @@ impl Leases for GuardedStore {
 #[cfg(all(test, feature = "controllers"))]
 mod tests {
     use super::*;
-    use luthier_env::{MemoryDisk, WallTime};
+    use luthier_env::MemoryDisk;
     use luthier_store::MemoryStore;
     use luthier_store_raft::{Network, Options, testing::SimulatedNetwork};
-
-    const UNKNOWN: std::ops::RangeInclusive<WallTime> = WallTime(0)..=WallTime(u64::MAX);
 
     #[tokio::test(start_paused = true)]
     async fn server_waits_five_minutes_for_the_clock_of_one_that_joins_without_a_monitor() {
@@ -220,14 +215,14 @@ mod tests {
         let first = Vitals::new(&env, raft.clone(), Some(raft), "a".into(), vec![]);
         first.start().await;
         env.sleep(Duration::from_secs(600)).await;
-        assert_eq!(first.clocks(), env.wall()..=env.wall());
+        assert_eq!(first.clocks(), Some(env.wall()..=env.wall()));
 
         let _second = open(at("b").with_join(["a"])).await;
-        assert_eq!(first.clocks(), UNKNOWN);
+        assert_eq!(first.clocks(), None);
         env.sleep(Duration::from_secs(280)).await;
-        assert_eq!(first.clocks(), UNKNOWN);
+        assert_eq!(first.clocks(), None);
         env.sleep(Duration::from_secs(20)).await;
-        assert_eq!(first.clocks(), env.wall()..=env.wall());
+        assert_eq!(first.clocks(), Some(env.wall()..=env.wall()));
     }
 
     #[tokio::test(start_paused = true)]
@@ -240,13 +235,13 @@ mod tests {
             vitals
         };
         let first = start("a").await;
-        assert_eq!(first.clocks(), env.wall()..=env.wall());
+        assert_eq!(first.clocks(), Some(env.wall()..=env.wall()));
         start("b").await.stop().await;
         first.stop().await;
 
         let returned = start("a").await;
-        assert_eq!(returned.clocks(), UNKNOWN);
+        assert_eq!(returned.clocks(), None);
         env.sleep(Duration::from_secs(300)).await;
-        assert_eq!(returned.clocks(), env.wall()..=env.wall());
+        assert_eq!(returned.clocks(), Some(env.wall()..=env.wall()));
     }
 }

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
+    server_clocks::{RECHECK_INTERVAL, ServerClocks},
     time::{api_time, now},
     writer::Writer,
 };
@@ -32,6 +33,7 @@ pub(crate) struct CsrSigner {
     pub(crate) authority: Arc<CertificateAuthority>,
     /// The maximum lifetime of a certificate.
     pub(crate) max_lifetime: Duration,
+    pub(crate) clocks: ServerClocks,
     pub(crate) writer: Writer,
 }
 
@@ -55,12 +57,18 @@ impl ControlLoop for CsrSigner {
                 && !has_condition(r, "Denied")
                 && !has_condition(r, "Failed")
                 && !is_issued(r)
-                && !has_lapsed(r, now(&cx.env))
+                && !has_lapsed(r, self.clocks.read().earliest)
                 && signers.contains(&r.spec.signer_name.as_str())
         };
         let Some(request) = self.requests.get(key).filter(|r| is_signable(r)) else {
             return Ok(Next::Done);
         };
+        // Only this clock has the request expired. If it is the wrong one, the certificate's dates
+        // would be wrong too.
+        if has_lapsed(&request, now(&cx.env)) {
+            return Ok(Next::After(RECHECK_INTERVAL));
+        }
+
         let signed = self.sign(cx, &request);
         let at = api_time(now(&cx.env));
         self.writer

@@ -120,14 +120,14 @@ impl ControllerContext {
     }
 
     /// Sets the source of the earliest and the latest time on the clocks of the cluster's servers.
-    /// By default both are the time of `env`.
+    /// It returns `None` while a clock is unknown. By default both times are that of `env`.
     ///
-    /// What cannot be undone waits until its time has passed on every clock: the expiry of a token,
-    /// a Job or a CertificateSigningRequest, a Job's deadline, and an eviction for a device
-    /// taint. While a clock is unknown, return `WallTime(0)..=WallTime(u64::MAX)`.
+    /// An act that cannot be undone waits until its time has passed on every clock: the expiry of a
+    /// token, a Job or a CertificateSigningRequest, a Job's deadline, and an eviction for a device
+    /// taint.
     pub fn with_server_clocks(
         mut self,
-        read: impl Fn() -> RangeInclusive<WallTime> + Send + Sync + 'static,
+        read: impl Fn() -> Option<RangeInclusive<WallTime>> + Send + Sync + 'static,
     ) -> Self {
         self.clocks = Some(ServerClocks::new(read));
         self
@@ -185,7 +185,7 @@ impl<'a> Scoped<'a> {
         let env = self.context.env.clone();
         let own = move || {
             let now = env.wall();
-            now..=now
+            Some(now..=now)
         };
         let given = self.context.clocks.clone();
         given.unwrap_or_else(|| ServerClocks::new(own))

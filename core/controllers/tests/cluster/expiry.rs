@@ -7,9 +7,9 @@ use crate::{
 use k8s_openapi::{ByteString, api::certificates::v1::CertificateSigningRequest};
 use kube::Api;
 use luthier_apiserver::Identity;
-use luthier_controllers::Options;
+use luthier_controllers::{ControllerContext, Options};
 use luthier_env::{Clock, SkewedClock};
-use luthier_pki::{CertificateTemplate, Credentials};
+use luthier_pki::{CertificateAuthority, CertificateTemplate, Credentials};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 
@@ -32,18 +32,28 @@ async fn start() -> FaultyCluster {
 
 /// Runs `controller` on the clock that it returns, beside a server with the right time.
 fn run(cluster: &FaultyCluster, controller: &str) -> Arc<SkewedClock> {
+    run_skewed(cluster, controller, 0, |context| context)
+}
+
+/// Like `run`, with a clock that is `skew_nanos` ahead from the start.
+fn run_skewed(
+    cluster: &FaultyCluster,
+    controller: &str,
+    skew_nanos: i64,
+    configure: impl FnOnce(ControllerContext) -> ControllerContext,
+) -> Arc<SkewedClock> {
     let right = cluster.inner.env.clone();
-    let clock = Arc::new(SkewedClock::new(right.clock().clone(), 0));
+    let clock = Arc::new(SkewedClock::new(right.clock().clone(), skew_nanos));
     let env = right.node("server", Some(clock.clone()));
     let own = clock.clone();
     let read = move || {
         let (own, other) = (own.wall(), right.wall());
-        own.min(other)..=own.max(other)
+        Some(own.min(other)..=own.max(other))
     };
 
     let options = Options::default().with_controllers([controller]);
     cluster.run_with(env, |context| {
-        context.with_options(options).with_server_clocks(read)
+        configure(context.with_options(options).with_server_clocks(read))
     });
     clock
 }
@@ -169,6 +179,36 @@ async fn signing_request_holds_its_node_name_while_only_one_clock_has_it_expired
 }
 
 #[tokio::test(start_paused = true)]
+async fn request_that_only_the_signer_has_expired_is_signed_once_its_clock_is_set() {
+    let cluster = start().await;
+    let (pem, _) = Credentials::request(&CertificateTemplate::client("user")).unwrap();
+    let spec = json!({
+        "request": ByteString(pem.into_bytes()),
+        "signerName": "kubernetes.io/kube-apiserver-client",
+        "usages": ["client auth"],
+    });
+    let request = json!({ "metadata": { "name": NAME }, "spec": spec });
+    cluster.create(REQUESTS, request).await;
+    let approved =
+        json!({ "status": { "conditions": [{ "type": "Approved", "status": "True" }] } });
+    let approval = format!("{NAME}/approval");
+    cluster.patch(REQUESTS, &approval, approved).await;
+    let is_issued = async || cluster.get(REQUESTS, NAME).await["status"]["certificate"].is_string();
+
+    let authority = Arc::new(CertificateAuthority::create(&cluster.inner.env, "test").unwrap());
+    let signer = "certificatesigningrequest-signing-controller";
+    let clock = run_skewed(&cluster, signer, WEEK_NANOS, |context| {
+        context.with_authority(authority)
+    });
+    cluster.sleep(60).await;
+    assert!(!is_issued().await);
+
+    clock.jump(-WEEK_NANOS);
+    cluster.sleep(15).await;
+    assert!(is_issued().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn job_loses_its_pod_once_its_deadline_has_passed_on_every_clock() {
     let cluster = start().await;
     let spec = json!({ "activeDeadlineSeconds": DAY_SECONDS });
@@ -197,8 +237,8 @@ async fn cron_job_runs_on_time_once_a_clock_that_was_behind_is_set() {
     assert_eq!(cluster.items(JOBS).await.len(), 2);
 }
 
-#[tokio::test(start_paused = true)]
-async fn device_taint_evicts_once_the_toleration_has_ended_on_every_clock() {
+/// Starts a cluster with the pod `user`, which tolerates the taint of its device for a day.
+async fn start_with_tainted_device() -> FaultyCluster {
     let cluster = start().await;
     let taint = json!({ "key": "broken", "effect": "NoExecute" });
     let spec = json!({
@@ -225,8 +265,34 @@ async fn device_taint_evicts_once_the_toleration_has_ended_on_every_clock() {
         "reservedFor": [{ "resource": "pods", "name": "user", "uid": user["metadata"]["uid"] }],
     });
     set_status(&cluster, CLAIMS, allocated).await;
+    cluster
+}
 
+#[tokio::test(start_paused = true)]
+async fn device_taint_evicts_once_the_toleration_has_ended_on_every_clock() {
+    let cluster = start_with_tainted_device().await;
     check_deletion(&cluster, "device-taint-eviction-controller", CLAIMS, PODS).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn device_taint_evicts_on_time_after_a_start_with_a_wrong_clock() {
+    for skew_nanos in [WEEK_NANOS, -WEEK_NANOS] {
+        let cluster = start_with_tainted_device().await;
+        let is_evicted = async || {
+            let pod = cluster.get(PODS, "user").await;
+            pod.is_null() || pod["metadata"]["deletionTimestamp"].is_string()
+        };
+
+        let controller = "device-taint-eviction-controller";
+        let clock = run_skewed(&cluster, controller, skew_nanos, |context| context);
+        cluster.sleep(60).await;
+        clock.jump(-skew_nanos);
+
+        cluster.sleep(DAY_SECONDS - 120).await;
+        assert!(!is_evicted().await, "early after {skew_nanos}");
+        cluster.sleep(120).await;
+        assert!(is_evicted().await, "late after {skew_nanos}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
