@@ -11,9 +11,6 @@ use std::{fmt, ops::RangeInclusive, sync::Arc, time::Duration};
 /// The longest wait while only some clocks have passed a time, since the others may be set.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The range of a clock that is unknown.
-const ANY_TIME: RangeInclusive<WallTime> = WallTime(0)..=WallTime(u64::MAX);
-
 /// The wall clocks of the cluster's servers.
 #[derive(Clone)]
 pub(crate) struct ServerClocks(Arc<dyn Fn() -> Option<RangeInclusive<WallTime>> + Send + Sync>);
@@ -25,13 +22,22 @@ impl ServerClocks {
         Self(Arc::new(read))
     }
 
+    /// Reads the clocks. One that is unknown may have any time.
     pub(crate) fn read(&self) -> ClockRange {
-        let range = (self.0)().unwrap_or(ANY_TIME);
+        self.read_known().unwrap_or(ClockRange {
+            earliest: Timestamp::MIN,
+            latest: Timestamp::MAX,
+        })
+    }
+
+    /// Reads the clocks, or returns `None` while one is unknown.
+    pub(crate) fn read_known(&self) -> Option<ClockRange> {
+        let range = (self.0)()?;
         let (earliest, latest) = range.into_inner();
-        ClockRange {
+        Some(ClockRange {
             earliest: luthier_kube::time(earliest.min(latest)).0,
             latest: luthier_kube::time(earliest.max(latest)).0,
-        }
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 //! Source: `pkg/controller/certificates/approver/sarapprove.go`.
 
 use super::{
-    cleaner::has_lapsed,
+    cleaner::Validity,
     has_condition, is_issued,
     name_claims::{NameClaims, REGISTERED, holds_name},
     parse_csr,
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    server_clocks::ServerClocks,
+    server_clocks::{RECHECK_INTERVAL, ServerClocks},
     source_index::SourceIndex,
     time::{api_time, now, until},
     writer::Writer,
@@ -104,24 +104,9 @@ impl ControlLoop for CsrApprover {
 
     async fn reconcile(&self, cx: &Ctx, key: &Key) -> Result<Next> {
         match key {
-            Key::NodeName(name) => self.claim_name(cx, name).await?,
-            Key::Request(key) => match self.requests.get(key) {
-                Some(request) if has_lapsed(&request, self.clocks.read().earliest) => {}
-                Some(request) if self.claims.of(&request).is_none() => {
-                    if let Some(message) = self.approval(&request).await? {
-                        self.decide(cx, &request, APPROVED, message).await?;
-                    } else if is_pending(&request) && requesting_node(&request).is_some() {
-                        let created = request.metadata.creation_timestamp.as_ref();
-                        let age = created.and_then(|time| until(now(&cx.env), time.0));
-                        let delay = age.unwrap_or_default() / 2;
-                        return Ok(Next::After(delay.clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)));
-                    }
-                }
-                Some(_) => {}
-                None => self.claims.prune(&self.requests),
-            },
+            Key::NodeName(name) => self.claim_name(cx, name).await,
+            Key::Request(key) => self.review(cx, key).await,
         }
-        Ok(Next::Done)
     }
 }
 
@@ -193,8 +178,34 @@ impl CsrApprover {
         }))
     }
 
+    /// Approves the request `key` if it qualifies, unless it claims a node's name.
+    async fn review(&self, cx: &Ctx, key: &ObjectKey) -> Result<Next> {
+        let Some(request) = self.requests.get(key) else {
+            self.claims.prune(&self.requests);
+            return Ok(Next::Done);
+        };
+        match Validity::of(&request, &cx.env, &self.clocks) {
+            Validity::Valid => {}
+            Validity::InDoubt => return Ok(Next::After(RECHECK_INTERVAL)),
+            Validity::Lapsed => return Ok(Next::Done),
+        }
+        if self.claims.of(&request).is_some() {
+            return Ok(Next::Done);
+        }
+
+        if let Some(message) = self.approval(&request).await? {
+            self.decide(cx, &request, APPROVED, message).await?;
+        } else if is_pending(&request) && requesting_node(&request).is_some() {
+            let created = request.metadata.creation_timestamp.as_ref();
+            let age = created.and_then(|time| until(now(&cx.env), time.0));
+            let delay = age.unwrap_or_default() / 2;
+            return Ok(Next::After(delay.clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)));
+        }
+        Ok(Next::Done)
+    }
+
     /// Approves or denies the requests that claim the name `node`.
-    async fn claim_name(&self, cx: &Ctx, node: &str) -> Result<()> {
+    async fn claim_name(&self, cx: &Ctx, node: &str) -> Result<Next> {
         self.claims.prune(&self.requests);
         let mut cached = self.by_node.get(node);
         if self.nodes.get(&ObjectKey::new("", node)).is_some() {
@@ -208,10 +219,13 @@ impl CsrApprover {
                 continue;
             };
             // The cache may not contain the latest approval yet.
-            match self.writer.get_live(&*request).await? {
-                Some(request) if has_lapsed(&request, self.clocks.read().earliest) => {}
-                Some(request) if is_pending(&request) => pending.push((request, claim)),
-                Some(request) if holds_name(&request) && claim.registered => {
+            let live = self.writer.get_live(&*request).await?;
+            let Some(request) = live.filter(|r| is_pending(r) || holds_name(r)) else {
+                continue;
+            };
+            match Validity::of(&request, &cx.env, &self.clocks) {
+                Validity::Lapsed => {}
+                _ if !is_pending(&request) && claim.registered => {
                     let release = |r: &mut CertificateSigningRequest| {
                         r.annotations_mut().insert(REGISTERED.into(), "true".into());
                     };
@@ -224,8 +238,9 @@ impl CsrApprover {
                         )
                         .await?;
                 }
-                Some(request) if holds_name(&request) => holders.push((request, claim)),
-                _ => {}
+                Validity::InDoubt => return Ok(Next::After(RECHECK_INTERVAL)),
+                Validity::Valid if is_pending(&request) => pending.push((request, claim)),
+                Validity::Valid => holders.push((request, claim)),
             }
         }
         for (request, claim) in pending {
@@ -258,7 +273,7 @@ impl CsrApprover {
             );
             self.decide(cx, &request, NAME_TAKEN, &message).await?;
         }
-        Ok(())
+        Ok(Next::Done)
     }
 
     async fn decide(

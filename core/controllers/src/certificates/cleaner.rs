@@ -6,12 +6,13 @@ use super::{has_condition, is_issued};
 use crate::{
     error::{Error, Result},
     server_clocks::ServerClocks,
-    time::add_seconds,
+    time::{add_seconds, now},
     writer::{DeleteOptions, Writer},
 };
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use luthier_core::{ControlLoop, Ctx, Next, Sources};
+use luthier_env::Env;
 use luthier_kube::{KubeSources, ObjectKey, Objects};
 use luthier_macros::async_impl;
 
@@ -46,10 +47,32 @@ fn expires(r: &CertificateSigningRequest) -> Option<Timestamp> {
     })
 }
 
-/// Returns whether a request is deleted or due for deletion. A finalizer, or a cleaner that does
-/// not run, can keep it for any time.
-pub(super) fn has_lapsed(request: &CertificateSigningRequest, now: Timestamp) -> bool {
-    request.metadata.deletion_timestamp.is_some() || expires(request).is_some_and(|at| at <= now)
+/// The state of a request with respect to its expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Validity {
+    Valid,
+    /// It has expired on this server's clock, but perhaps not on all. Decisions about it must wait.
+    InDoubt,
+    /// It is deleted or due for deletion. A finalizer, or a cleaner that does not run, can keep it
+    /// for any time.
+    Lapsed,
+}
+
+impl Validity {
+    pub(super) fn of(
+        request: &CertificateSigningRequest,
+        env: &Env,
+        clocks: &ServerClocks,
+    ) -> Self {
+        let has_expired = |time| expires(request).is_some_and(|at| at <= time);
+        if request.metadata.deletion_timestamp.is_some() || has_expired(clocks.read().earliest) {
+            Self::Lapsed
+        } else if has_expired(now(env)) {
+            Self::InDoubt
+        } else {
+            Self::Valid
+        }
+    }
 }
 
 #[async_impl]

@@ -3,7 +3,7 @@
 //! Source: `pkg/controller/certificates/signer/signer.go`.
 
 use super::{
-    cleaner::has_lapsed,
+    cleaner::Validity,
     has_condition, is_issued, parse_csr,
     rules::{CLIENT, NODE_CLIENT, NODE_SERVING, check},
 };
@@ -57,16 +57,15 @@ impl ControlLoop for CsrSigner {
                 && !has_condition(r, "Denied")
                 && !has_condition(r, "Failed")
                 && !is_issued(r)
-                && !has_lapsed(r, self.clocks.read().earliest)
                 && signers.contains(&r.spec.signer_name.as_str())
         };
         let Some(request) = self.requests.get(key).filter(|r| is_signable(r)) else {
             return Ok(Next::Done);
         };
-        // Only this clock has the request expired. If it is the wrong one, the certificate's dates
-        // would be wrong too.
-        if has_lapsed(&request, now(&cx.env)) {
-            return Ok(Next::After(RECHECK_INTERVAL));
+        match Validity::of(&request, &cx.env, &self.clocks) {
+            Validity::Valid => {}
+            Validity::InDoubt => return Ok(Next::After(RECHECK_INTERVAL)),
+            Validity::Lapsed => return Ok(Next::Done),
         }
 
         let signed = self.sign(cx, &request);

@@ -11,7 +11,7 @@ use crate::{
     error::{Error, Result},
     finalizers::ignore_obsolete,
     live,
-    server_clocks::ServerClocks,
+    server_clocks::{RECHECK_INTERVAL, ServerClocks},
     time::add_seconds,
     writer::{DeleteOptions, Writer},
 };
@@ -70,7 +70,9 @@ impl ControlLoop for LegacyTokenCleaner {
         let Some(secret) = self.secrets.get(key) else {
             return Ok(Next::Done);
         };
-        let clocks = self.clocks.read();
+        let Some(clocks) = self.clocks.read_known() else {
+            return Ok(Next::After(RECHECK_INTERVAL));
+        };
         let limit = add_seconds(clocks.earliest, -UNUSED_SECONDS);
         if is_unused(&secret, limit) && self.is_abandoned(key, &secret, limit).await? {
             let since = secret.labels().get(INVALID_SINCE);

@@ -8,10 +8,16 @@ use k8s_openapi::{ByteString, api::certificates::v1::CertificateSigningRequest};
 use kube::Api;
 use luthier_apiserver::Identity;
 use luthier_controllers::{ControllerContext, Options};
-use luthier_env::{Clock, SkewedClock};
+use luthier_env::{Clock, Env, SkewedClock};
 use luthier_pki::{CertificateAuthority, CertificateTemplate, Credentials};
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 const TOKENS: &str = "/api/v1/namespaces/kube-system/secrets";
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -20,6 +26,7 @@ const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims
 const SLICES: &str = "/apis/resource.k8s.io/v1/resourceslices";
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 const NAME: &str = "bootstrap-token-abcdef";
+const APPROVER: &str = "certificatesigningrequest-approving-controller";
 const DAY_SECONDS: u64 = 86_400;
 const WEEK_NANOS: i64 = 7 * 86_400 * 1_000_000_000;
 
@@ -56,6 +63,23 @@ fn run_skewed(
         configure(context.with_options(options).with_server_clocks(read))
     });
     clock
+}
+
+/// Runs `controller` beside a server whose clock agrees, but is unknown until the flag is set.
+fn run_with_unknown_clock(cluster: &FaultyCluster, env: Env, controller: &str) -> Arc<AtomicBool> {
+    let is_known = Arc::new(AtomicBool::new(false));
+    let flag = is_known.clone();
+    let clock = env.clock().clone();
+    let read = move || {
+        let now = clock.wall();
+        flag.load(Ordering::Relaxed).then_some(now..=now)
+    };
+
+    let options = Options::default().with_controllers([controller]);
+    cluster.run_with(env, |context| {
+        context.with_options(options).with_server_clocks(read)
+    });
+    is_known
 }
 
 /// Causes a reconcile of the object `NAME`.
@@ -141,8 +165,8 @@ async fn signing_request_expires_once_its_time_has_passed_on_every_clock() {
     check_deletion(&cluster, controller, REQUESTS, REQUESTS).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn signing_request_holds_its_node_name_while_only_one_clock_has_it_expired() {
+/// Starts a cluster in which the user `joiner` may ask for the certificate of a node.
+async fn start_with_joiner() -> FaultyCluster {
     let cluster = start().await;
     let group = "rbac.authorization.k8s.io";
     let binding = json!({
@@ -153,29 +177,61 @@ async fn signing_request_holds_its_node_name_while_only_one_clock_has_it_expired
     let bindings = format!("/apis/{group}/v1/clusterrolebindings");
     cluster.create(&bindings, binding).await;
     cluster.sleep(1).await;
+    cluster
+}
+
+/// Creates the request `name`, in which a new key claims the name `node`.
+async fn join(cluster: &FaultyCluster, name: &str) {
+    let (pem, _) = Credentials::request(&CertificateTemplate::kubelet_client("node")).unwrap();
+    let spec = json!({
+        "request": ByteString(pem.into_bytes()),
+        "signerName": "kubernetes.io/kube-apiserver-client-kubelet",
+        "usages": ["digital signature", "client auth"],
+    });
+    let request = from(json!({ "metadata": { "name": name }, "spec": spec }));
 
     let joiner = cluster.inner.server.client(Identity::new("joiner"));
     let requests = Api::<CertificateSigningRequest>::all(joiner);
-    let decision = async |name: &str| {
-        let (pem, _) = Credentials::request(&CertificateTemplate::kubelet_client("node")).unwrap();
-        let spec = json!({
-            "request": ByteString(pem.into_bytes()),
-            "signerName": "kubernetes.io/kube-apiserver-client-kubelet",
-            "usages": ["digital signature", "client auth"],
-        });
-        let request = from(json!({ "metadata": { "name": name }, "spec": spec }));
-        requests
-            .create(&Default::default(), &request)
-            .await
-            .unwrap();
-        cluster.sleep(5).await;
-        cluster.get(REQUESTS, name).await["status"]["conditions"][0]["type"].clone()
-    };
+    requests
+        .create(&Default::default(), &request)
+        .await
+        .unwrap();
+}
 
-    let clock = run(&cluster, "certificatesigningrequest-approving-controller");
-    assert_eq!(decision("first").await, "Approved");
+/// Waits for the approver, and returns its decision on the request `name`.
+async fn decision(cluster: &FaultyCluster, name: &str) -> Value {
+    cluster.sleep(15).await;
+    cluster.get(REQUESTS, name).await["status"]["conditions"][0]["type"].clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn signing_request_holds_its_node_name_while_only_one_clock_has_it_expired() {
+    let cluster = start_with_joiner().await;
+    let clock = run(&cluster, APPROVER);
+    join(&cluster, "first").await;
+    assert_eq!(decision(&cluster, "first").await, "Approved");
+
     clock.jump(WEEK_NANOS);
-    assert_eq!(decision("second").await, "Denied");
+    join(&cluster, "second").await;
+    assert_eq!(decision(&cluster, "second").await, Value::Null);
+
+    clock.jump(-WEEK_NANOS);
+    assert_eq!(decision(&cluster, "second").await, "Denied");
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_signing_request_takes_no_node_name_while_a_clock_is_unknown() {
+    let cluster = start_with_joiner().await;
+    join(&cluster, "expired").await;
+    cluster.sleep(2 * DAY_SECONDS).await;
+    join(&cluster, "new").await;
+
+    let is_known = run_with_unknown_clock(&cluster, cluster.inner.env.clone(), APPROVER);
+    assert_eq!(decision(&cluster, "new").await, Value::Null);
+
+    is_known.store(true, Ordering::Relaxed);
+    assert_eq!(decision(&cluster, "new").await, "Approved");
+    assert_eq!(decision(&cluster, "expired").await, Value::Null);
 }
 
 #[tokio::test(start_paused = true)]
@@ -322,8 +378,12 @@ async fn legacy_token_is_invalidated_once_a_year_has_passed_on_every_clock() {
     cluster.sleep(60).await;
     assert!(!is_invalid().await);
 
-    let alone = cluster.inner.env.node("alone", Some(clock));
-    cluster.run_in(alone, Options::default().with_controllers([controller]));
+    let later = cluster.inner.env.node("later", Some(clock));
+    let is_known = run_with_unknown_clock(&cluster, later, controller);
     cluster.sleep(60).await;
+    assert!(!is_invalid().await);
+
+    is_known.store(true, Ordering::Relaxed);
+    cluster.sleep(15).await;
     assert!(is_invalid().await);
 }
