@@ -214,6 +214,7 @@ impl CsrApprover {
         cached.retain(|r| is_pending(r) || holds_name(r));
         cached.sort_by_key(|r| r.creation_timestamp());
         let (mut holders, mut pending) = (Vec::new(), Vec::new());
+        let mut is_in_doubt = false;
         for request in cached {
             let Some(claim) = self.claims.of(&request).filter(|c| c.node == node) else {
                 continue;
@@ -238,11 +239,15 @@ impl CsrApprover {
                         )
                         .await?;
                 }
-                Validity::InDoubt => return Ok(Next::After(RECHECK_INTERVAL)),
+                Validity::InDoubt => is_in_doubt = true,
                 Validity::Valid if is_pending(&request) => pending.push((request, claim)),
                 Validity::Valid => holders.push((request, claim)),
             }
         }
+        if is_in_doubt {
+            return Ok(Next::After(RECHECK_INTERVAL));
+        }
+
         for (request, claim) in pending {
             let Some(message) = self.approval(&request).await? else {
                 continue;

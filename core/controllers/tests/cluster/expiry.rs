@@ -235,6 +235,30 @@ async fn expired_signing_request_takes_no_node_name_while_a_clock_is_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn registration_is_recorded_while_an_older_request_for_the_name_is_in_doubt() {
+    let cluster = start_with_joiner().await;
+    join(&cluster, "expired").await;
+    cluster.sleep(2 * DAY_SECONDS).await;
+    join(&cluster, NAME).await;
+    approve(&cluster).await;
+
+    run_with_unknown_clock(&cluster, cluster.inner.env.clone(), APPROVER);
+    cluster.sleep(5).await;
+    cluster.create("/api/v1/nodes", named("node")).await;
+    cluster.sleep(5).await;
+    let annotations = &cluster.get(REQUESTS, NAME).await["metadata"]["annotations"];
+    assert_eq!(annotations["luthier.dev/node-registered"], "true");
+}
+
+/// Approves the request `NAME`, as an administrator.
+async fn approve(cluster: &FaultyCluster) {
+    let condition = json!({ "type": "Approved", "status": "True" });
+    let patch = json!({ "status": { "conditions": [condition] } });
+    let approval = format!("{NAME}/approval");
+    cluster.patch(REQUESTS, &approval, patch).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn request_that_only_the_signer_has_expired_is_signed_once_its_clock_is_set() {
     let cluster = start().await;
     let (pem, _) = Credentials::request(&CertificateTemplate::client("user")).unwrap();
@@ -245,10 +269,7 @@ async fn request_that_only_the_signer_has_expired_is_signed_once_its_clock_is_se
     });
     let request = json!({ "metadata": { "name": NAME }, "spec": spec });
     cluster.create(REQUESTS, request).await;
-    let approved =
-        json!({ "status": { "conditions": [{ "type": "Approved", "status": "True" }] } });
-    let approval = format!("{NAME}/approval");
-    cluster.patch(REQUESTS, &approval, approved).await;
+    approve(&cluster).await;
     let is_issued = async || cluster.get(REQUESTS, NAME).await["status"]["certificate"].is_string();
 
     let authority = Arc::new(CertificateAuthority::create(&cluster.inner.env, "test").unwrap());
