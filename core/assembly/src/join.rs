@@ -1,5 +1,6 @@
 //! TLS bootstrapping of a node: joining a cluster and renewing certificates.
 
+mod decision;
 pub(crate) mod expiry;
 pub(crate) mod server_list;
 #[cfg(any(feature = "server", feature = "worker"))]
@@ -10,6 +11,7 @@ use crate::{
     remote::{ClusterGuard, Failover},
     terms::{CREATE_TOKEN, NODE_NAME},
 };
+use decision::{certificate_of, is_decided};
 use k8s_openapi::{
     ByteString,
     api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec},
@@ -427,28 +429,14 @@ impl Join {
             Error::from_message(
                 ErrorKind::Join,
                 format!(
-                    "the cluster did not sign {name} within a minute: check that its controllers are running"
+                    "the cluster did not sign {name} within a minute: check that its controllers \
+                     are running, and that the servers' clocks agree"
                 ),
             )
         })?;
         let decided = decided.map_err(|e| Error::new(ErrorKind::Join, e))?;
-        let status = decided.and_then(|r| r.status).unwrap_or_default();
-        let Some(certificate) = status.certificate else {
-            let message = status
-                .conditions
-                .into_iter()
-                .flatten()
-                .find(|c| matches!(&*c.type_, "Denied" | "Failed"))
-                .and_then(|c| c.message);
-            return Err(Error::from_message(
-                ErrorKind::Join,
-                format!(
-                    "the cluster refused a certificate: {}",
-                    message.unwrap_or_default()
-                ),
-            ));
-        };
-        let chain = String::from_utf8(certificate.0).map_err(|e| Error::new(ErrorKind::Join, e))?;
+        let certificate = certificate_of(&name, decided.as_ref())?;
+        let chain = String::from_utf8(certificate).map_err(|e| Error::new(ErrorKind::Join, e))?;
         let credentials =
             Credentials::new(chain, key).map_err(|e| Error::new(ErrorKind::Join, e))?;
         credentials
@@ -499,18 +487,6 @@ fn is_due(env: &Env, stored: &Credentials) -> bool {
 
 fn is_expired(env: &Env, stored: &Credentials) -> bool {
     !stored.validity().is_ok_and(|v| env.wall() < v.until)
-}
-
-fn is_decided(request: Option<&CertificateSigningRequest>) -> bool {
-    let Some(status) = request.and_then(|r| r.status.as_ref()) else {
-        return request.is_none();
-    };
-    let refused = status
-        .conditions
-        .iter()
-        .flatten()
-        .any(|c| matches!(&*c.type_, "Denied" | "Failed"));
-    status.certificate.is_some() || refused
 }
 
 /// Returns the client configuration in a kubeconfig's text.
