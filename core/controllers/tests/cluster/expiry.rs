@@ -198,9 +198,9 @@ async fn join(cluster: &FaultyCluster, name: &str) {
         .unwrap();
 }
 
-/// Waits for the approver, and returns its decision on the request `name`.
-async fn decision(cluster: &FaultyCluster, name: &str) -> Value {
-    cluster.sleep(15).await;
+/// Returns the decision on the request `name` after `seconds`.
+async fn decision(cluster: &FaultyCluster, name: &str, seconds: u64) -> Value {
+    cluster.sleep(seconds).await;
     cluster.get(REQUESTS, name).await["status"]["conditions"][0]["type"].clone()
 }
 
@@ -209,14 +209,14 @@ async fn signing_request_holds_its_node_name_while_only_one_clock_has_it_expired
     let cluster = start_with_joiner().await;
     let clock = run(&cluster, APPROVER);
     join(&cluster, "first").await;
-    assert_eq!(decision(&cluster, "first").await, "Approved");
+    assert_eq!(decision(&cluster, "first", 5).await, "Approved");
 
     clock.jump(WEEK_NANOS);
     join(&cluster, "second").await;
-    assert_eq!(decision(&cluster, "second").await, Value::Null);
+    assert_eq!(decision(&cluster, "second", 15).await, Value::Null);
 
     clock.jump(-WEEK_NANOS);
-    assert_eq!(decision(&cluster, "second").await, "Denied");
+    assert_eq!(decision(&cluster, "second", 15).await, "Denied");
 }
 
 #[tokio::test(start_paused = true)]
@@ -227,11 +227,11 @@ async fn expired_signing_request_takes_no_node_name_while_a_clock_is_unknown() {
     join(&cluster, "new").await;
 
     let is_known = run_with_unknown_clock(&cluster, cluster.inner.env.clone(), APPROVER);
-    assert_eq!(decision(&cluster, "new").await, Value::Null);
+    assert_eq!(decision(&cluster, "new", 15).await, Value::Null);
 
     is_known.store(true, Ordering::Relaxed);
-    assert_eq!(decision(&cluster, "new").await, "Approved");
-    assert_eq!(decision(&cluster, "expired").await, Value::Null);
+    assert_eq!(decision(&cluster, "new", 15).await, "Approved");
+    assert_eq!(decision(&cluster, "expired", 15).await, Value::Null);
 }
 
 #[tokio::test(start_paused = true)]
