@@ -184,13 +184,13 @@ impl CsrApprover {
             self.claims.prune(&self.requests);
             return Ok(Next::Done);
         };
+        if self.claims.of(&request).is_some() {
+            return Ok(Next::Done);
+        }
         match Validity::of(&request, &cx.env, &self.clocks) {
             Validity::Valid => {}
             Validity::InDoubt => return Ok(Next::After(RECHECK_INTERVAL)),
             Validity::Lapsed => return Ok(Next::Done),
-        }
-        if self.claims.of(&request).is_some() {
-            return Ok(Next::Done);
         }
 
         if let Some(message) = self.approval(&request).await? {
