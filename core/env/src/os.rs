@@ -18,7 +18,7 @@ impl Os<'_> {
         std::thread::available_parallelism().map_or(1, usize::from)
     }
 
-    /// Returns the time of the machine's clock, which may not have been set yet.
+    /// Returns the time of the environment's clock, which may not have been set yet.
     pub fn wall(self) -> WallTime {
         self.clock.wall()
     }

@@ -135,6 +135,15 @@ impl Env {
         }
     }
 
+    /// Returns an environment of the same node, with its tasks and health checks, that reads
+    /// `clock`. The monotonic time of `clock` must be that of this node.
+    pub fn with_clock(&self, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            clock,
+            ..self.clone()
+        }
+    }
+
     /// Returns the health checks of this node.
     pub fn health(&self) -> &Health {
         &self.health

@@ -1,12 +1,16 @@
 //! The decision whether a server may act on its wall clock.
 //!
 //! A clock is right if most live servers are within a minute of it, and wrong if most agree on
-//! another. Without such a majority the steadiest clock gives the time. A time has then passed
-//! only once it has on every clock, and a deadline is dated by the latest, as any may be behind.
+//! another. Without such a majority, the time comes from the clock nearest to the one that the
+//! steadiest server has been using. A time has then passed only once it has on every clock, and a
+//! deadline is dated by the latest, as any may be behind.
 
 use crate::MachineEvidence;
 use luthier_env::WallTime;
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
+
+/// The time that stands for a clock which has not been read, so that nothing has passed on it.
+const UNREAD: WallTime = WallTime(0);
 
 /// The time on which a server may act.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +21,8 @@ pub struct AgreedTime {
     /// The time to use for what is final, such as a deletion. It is before `now` only while no
     /// majority of the clocks agrees.
     pub passed: WallTime,
-    /// The latest time on any clock that has been read, or `now` if a majority agrees.
+    /// The latest time on any clock that has been read, or `now` if a majority agrees. While a
+    /// clock is unread, it may be before `now`.
     pub latest: WallTime,
 }
 
@@ -25,6 +30,11 @@ impl AgreedTime {
     /// Returns whether most clocks agree. Otherwise a deadline that is dated by `now` may pass early.
     pub fn has_majority(&self) -> bool {
         self.passed == self.latest
+    }
+
+    /// Returns the times from `passed` to `latest`, or `None` while a clock has not been read.
+    pub fn range(&self) -> Option<RangeInclusive<WallTime>> {
+        (self.passed != UNREAD).then_some(self.passed..=self.latest)
     }
 }
 
@@ -45,6 +55,8 @@ pub(crate) struct Reading {
     pub(crate) wall: WallTime,
     /// The revision of the store since which the server has neither started nor had its clock set.
     pub(crate) steady_since: u64,
+    /// The time that the server uses instead of `wall`, if the two differ.
+    pub(crate) follows: Option<WallTime>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +66,17 @@ pub(crate) enum Verdict {
     Wrong(WallTime),
     /// No time has a majority.
     Open(AgreedTime),
+}
+
+impl Verdict {
+    /// Returns the time in use if the judged clock, which shows `own`, differs from it.
+    pub(crate) fn followed_time(self, own: WallTime) -> Option<WallTime> {
+        match self {
+            Self::Right => None,
+            Self::Wrong(right) => Some(right),
+            Self::Open(time) => (!agree(own, time.now)).then_some(time.now),
+        }
+    }
 }
 
 /// Judges the `own` clock by those of the other live servers, which are `None` until they are read.
@@ -72,12 +95,20 @@ pub(crate) fn judge(own: Reading, others: &[Option<Reading>]) -> Verdict {
     }
 
     let steadiest = known().min_by_key(|it| it.steady_since).unwrap_or(&own);
+    let in_use = steadiest.follows.unwrap_or(steadiest.wall);
+    let nearest = known().min_by_key(|it| (distance(it.wall, in_use), it.steady_since));
+    let now = match nearest {
+        Some(clock) if others.iter().all(Option::is_some) || agree(clock.wall, in_use) => {
+            clock.wall
+        }
+        // An unread clock may be nearer.
+        _ => in_use,
+    };
+
     let walls = others.iter().map(|it| it.map(|it| it.wall));
     Verdict::Open(AgreedTime {
-        now: steadiest.wall,
-        passed: walls.fold(own.wall, |earliest, it| {
-            earliest.min(it.unwrap_or_default())
-        }),
+        now,
+        passed: walls.fold(own.wall, |earliest, it| earliest.min(it.unwrap_or(UNREAD))),
         latest: known().map(|it| it.wall).fold(own.wall, Ord::max),
     })
 }
@@ -102,6 +133,7 @@ mod tests {
         Reading {
             wall: at(seconds),
             steady_since,
+            follows: None,
         }
     }
 
@@ -131,5 +163,24 @@ mod tests {
         for (others, expected) in cases {
             assert_eq!(judge(own, &others), expected, "{others:?}");
         }
+    }
+
+    #[test]
+    fn time_comes_from_the_clock_nearest_to_the_one_that_the_steadiest_follows() {
+        let steadiest = Reading {
+            follows: Some(at(1000)),
+            ..clock(5000, 1)
+        };
+        let cases = [
+            (1002, open(1002, 1002, 5000)),
+            (70, open(70, 70, 5000)),
+            (9500, open(5000, 5000, 9500)),
+        ];
+        for (seconds, expected) in cases {
+            let restarted = clock(seconds, 9);
+            assert_eq!(judge(restarted, &[Some(steadiest)]), expected);
+            assert_eq!(judge(steadiest, &[Some(restarted)]), expected);
+        }
+        assert_eq!(judge(steadiest, &[None]), open(1000, 0, 5000));
     }
 }

@@ -1,5 +1,7 @@
 //! The exchange of clocks and health between the servers of a store.
 
+#[cfg(test)]
+mod tests;
 mod view;
 
 use crate::{
@@ -32,23 +34,22 @@ const SLOW_PATIENCE: Duration = ROUND_INTERVAL.saturating_mul(2);
 const COURTESY_TIMEOUT: Duration = Duration::from_secs(2);
 /// More than the size of a record.
 const PROBE_BYTES: usize = 512;
-/// The steadiness of a clock that was found wrong, and has not been set or right since.
-const OUTVOTED: u64 = u64::MAX;
 
 /// A server's comparison of its clock and its health with those of the others. Dropping it ends it.
 ///
 /// Each server keeps the key `SYSTEM/vitals/NAME` under a lease. It writes that when it starts, when
-/// its clock is set or its health changes, when another asks, and each hour unless it is alone. In
-/// between, the others advance its time by their monotonic clocks.
+/// its clock is set, when its health or the time that it follows changes, when another asks, and
+/// each hour unless it is alone. In between, the others advance its time by their monotonic clocks.
 ///
 /// # Guarantees
 /// - A server whose clock is a minute from that of most live servers is quarantined, and gets no
 ///   [`time`](Self::time). That holds from the instant at which its clock jumps.
-/// - If no time has a majority, as between two servers, the clock that has gone longest without a
-///   start or a jump gives the time. Servers that differ from it are suspect, and a time has
-///   [passed](AgreedTime::passed) only once it has on every clock. A clock that a majority has
-///   found wrong comes last.
-/// - A server that outlives all others counts their last majority as such a clock, for a day.
+/// - If no time has a majority, as between two servers, the server that has gone longest without a
+///   start or a jump decides: the clock nearest to the time that it has been using gives the time.
+///   Servers that differ from that are suspect, and a time has [passed](AgreedTime::passed) only
+///   once it has on every clock.
+/// - A server that outlives all others counts the last time in use as the steadiest clock, for a
+///   day. So the restart of the server that gives the time does not change it.
 ///
 /// # Health checks
 /// `clock` fails while this server's clock is wrong or disputed. `servers` is advisory, and fails
@@ -312,21 +313,20 @@ impl Shared {
     async fn round(&self) -> luthier_store::Result<Revision> {
         let began = self.env.now();
         let (revision, records) = self.store.list(self.prefix.clone()).await?;
-        let (is_due, is_steady) = {
+        let (is_due, has_published_time) = {
             let mut view = lock(&self.view);
             let wall = self.env.wall();
             let now = self.env.now();
             view.observe(&self.key, &records, began, now);
-            view.remember_majority(wall, now);
-            if view.own.is_some() && view.others.values().all(|it| it.clock.is_some()) {
+            view.remember_time(wall, now);
+            if view.own.is_some() && view.has_read_all() {
                 self.compared.cancel();
             }
-            let is_steady = view.steady_since(wall, now).is_some();
-            (view.is_write_due(wall, now), is_steady)
+            (view.is_write_due(now), view.has_published(wall, now))
         };
 
         let published = lock(&self.view).own.map(|it| it.health);
-        let is_true = is_steady && published == Some(self.health());
+        let is_true = has_published_time && published == Some(self.health());
         if is_true && !is_due {
             self.renew().await?;
         } else if let Err(error) = self.publish().await {
@@ -353,14 +353,12 @@ impl Shared {
         let record = {
             let mut view = lock(&self.view);
             view.lease = Some(lease);
-            let steady_since = view.steady_since(wall, now);
+            let steady_since = view.predicted(wall, now).map(|it| it.steady_since);
+            let follows = view.judge(wall, now).followed_time(wall);
             Record {
                 clock: wall.0,
-                steady_since: match view.judge(wall, now) {
-                    Verdict::Wrong(_) => Some(OUTVOTED),
-                    Verdict::Right => steady_since.filter(|it| *it != OUTVOTED),
-                    Verdict::Open(_) => steady_since,
-                },
+                steady_since,
+                follows: follows.map(|it| it.0),
                 health,
                 elections: self.elections.clone(),
                 // After a suspension, the monotonic clock has fallen behind the others' times.
@@ -433,21 +431,19 @@ fn report(check: &Check, fault: Option<impl fmt::Display>) {
 }
 
 fn wrong_clock(own: WallTime, others: WallTime) -> Error {
-    clock_error(own, others, "that of the others; set it")
+    let rest = "that of the others; set it, or restart the server if it is the only one";
+    clock_error(own, others, rest)
 }
 
 fn disputed_clock(own: WallTime, used: WallTime) -> Error {
-    let rest = "the one in use, but no time has a majority, so either clock may be wrong; set the \
-                wrong one";
+    let rest = "the one in use; correct whichever is wrong, as no time has a majority. Restart \
+                this server only if its clock is right and the others are gone for good";
     clock_error(own, used, rest)
 }
 
 fn clock_error(own: WallTime, other: WallTime, rest: &str) -> Error {
     let seconds = distance(own, other).as_secs();
     let side = if own > other { "ahead of" } else { "behind" };
-    let why = format!(
-        "the server's clock is {seconds} s {side} {rest}, or restart the server if it is the only \
-         one"
-    );
+    let why = format!("the server's clock is {seconds} s {side} {rest}");
     Error::new(ErrorKind::Unavailable, "use", "the clock", why)
 }

@@ -412,6 +412,9 @@ impl Components {
         recorder: &MetricRecorder,
         stop: &Cancel,
     ) -> (Informers, Vec<Task<ShutdownReport>>) {
+        #[cfg(feature = "server")]
+        let env = &(self.vitals.as_ref()).map_or_else(|| env.clone(), |it| it.env_of_loops());
+
         // As in Kubernetes, the manager holds the Lease and fills the caches. The scheduler shares
         // them, which saves a second copy of every pod.
         let manager = Identity::new("system:kube-controller-manager").component();

@@ -3,6 +3,7 @@
 use super::start::raft_options;
 use crate::{Builder, ControlPlane};
 use k8s_openapi::api::{
+    batch::v1::Job,
     coordination::v1::Lease,
     core::v1::{ConfigMap, Endpoints, Secret},
 };
@@ -19,7 +20,7 @@ const WEEK_NANOS: i64 = 7 * 86_400 * 1_000_000_000;
 struct Servers {
     env: Env,
     dir: TempDir,
-    clocks: Vec<Arc<SkewedClock>>,
+    clocks: [Arc<SkewedClock>; 3],
     running: Vec<ControlPlane>,
 }
 
@@ -28,22 +29,26 @@ impl Servers {
         let env = Env::real();
         let clock = |_| Arc::new(SkewedClock::new(env.clock().clone(), 0));
         let mut servers = Self {
-            clocks: (0..count).map(clock).collect(),
+            clocks: std::array::from_fn(clock),
             dir: tempfile::tempdir().unwrap(),
             running: vec![],
             env,
         };
-        for index in 0..count {
-            let mut builder = servers.builder(index);
-            if let Some(first) = servers.running.first() {
-                let invitation = first.invite_server(None).await.unwrap();
-                builder = builder.join(invitation.server).with_token(invitation.token);
-            }
-            servers.running.push(builder.start().await.unwrap());
-            let is_led = async || servers.leader(0).await.starts_with("s0");
-            servers.until("the first server leads", is_led).await;
+        let first = servers.builder(0).start().await.unwrap();
+        servers.running.push(first);
+        let is_led = async || servers.leader(0).await.starts_with("s0");
+        servers.until("the first server leads", is_led).await;
+
+        for index in 1..count {
+            servers.join(servers.builder(index)).await;
         }
         servers
+    }
+
+    async fn join(&mut self, builder: Builder) {
+        let invitation = self.running[0].invite_server(None).await.unwrap();
+        let builder = builder.join(invitation.server).with_token(invitation.token);
+        self.running.push(builder.start().await.unwrap());
     }
 
     fn builder(&self, index: usize) -> Builder {
@@ -66,9 +71,9 @@ impl Servers {
     }
 
     /// Creates a join token that is valid for an hour, and returns the name of its Secret.
-    async fn create_token(&self) -> String {
+    async fn create_token(&self, index: usize) -> String {
         let ttl = Some(Duration::from_secs(3600));
-        let token = self.running[0].join_token(ttl).await.unwrap();
+        let token = self.running[index].join_token(ttl).await.unwrap();
         format!("bootstrap-token-{}", token.id())
     }
 
@@ -92,6 +97,12 @@ impl Servers {
         self.env.timeout(TIMEOUT, polling).await.expect(what);
     }
 
+    async fn until_disputed(&self, index: usize) {
+        let env = self.running[index].env();
+        let is_shown = async || env.health().failure("clock").is_some();
+        self.until("the dispute is reported", is_shown).await;
+    }
+
     async fn stop(self) {
         futures::future::join_all(self.running.into_iter().map(ControlPlane::stop)).await;
     }
@@ -111,7 +122,7 @@ fn is_unavailable<T>(result: &kube::Result<T>) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_is_a_week_ahead_among_three_hands_over_and_writes_nothing() {
     let servers = Servers::start(3).await;
-    let token = servers.create_token().await;
+    let token = servers.create_token(0).await;
     let wrong = &servers.running[0];
 
     servers.clocks[0].jump(WEEK_NANOS);
@@ -153,21 +164,37 @@ async fn server_that_restarts_a_week_ahead_serves_once_its_clock_is_set() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_stays_while_the_steadier_of_two_clocks_is_ahead() {
     let servers = Servers::start(2).await;
-    let token = servers.create_token().await;
-    let health = |index: usize| servers.running[index].env().health();
+    // The first clock is then the steadier one, and on it a new token of the second has expired.
+    servers.clocks[1].jump(-WEEK_NANOS);
+    let token = servers.create_token(1).await;
+    servers.until_disputed(1).await;
 
-    servers.clocks[0].jump(WEEK_NANOS);
-    let has_moved = async || servers.leader(1).await.starts_with("s1");
-    servers.until("the second server leads", has_moved).await;
-    // This correction makes the wrong clock the steadier one.
-    servers.clocks[1].jump(30_000_000_000);
-    let has_returned = async || servers.leader(1).await.starts_with("s0");
-    servers.until("the first server leads", has_returned).await;
-    let is_shown = async || health(1).failure("clock").is_some();
-    servers.until("the dispute is reported", is_shown).await;
-
-    write(servers.remote(1)).await.unwrap();
+    assert!(servers.leader(1).await.starts_with("s0"));
+    write(servers.running[1].admin()).await.unwrap();
     assert!(servers.has_secret(1, &token).await);
+    servers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn controllers_of_a_server_whose_clock_jumps_date_a_job_by_the_time_in_use() {
+    let mut servers = Servers::start(1).await;
+    servers.join(servers.builder(1).without_controllers()).await;
+    servers.clocks[0].jump(WEEK_NANOS);
+    servers.until_disputed(0).await;
+
+    let container = json!({ "name": "main", "image": "job" });
+    let template = json!({ "spec": { "restartPolicy": "Never", "containers": [container] } });
+    let job = json!({ "metadata": { "name": "job" }, "spec": { "template": template } });
+    let job = serde_json::from_value(job).unwrap();
+    let jobs = Api::<Job>::namespaced(servers.running[1].admin(), "default");
+    jobs.create(&Default::default(), &job).await.unwrap();
+    let start_time = async || jobs.get("job").await.unwrap().status?.start_time;
+    let has_started = async || start_time().await.is_some();
+    servers.until("the Job has started", has_started).await;
+
+    let now = luthier_kube::time(servers.env.wall()).0;
+    let offset = now.duration_since(start_time().await.unwrap().0);
+    assert!(offset.unsigned_abs() < TIMEOUT, "{offset:?}");
     servers.stop().await;
 }
 

@@ -4,8 +4,9 @@
 //! loses the store until the clock is set, and clients leave it as they leave one without a quorum.
 
 use async_trait::async_trait;
-use luthier_env::Env;
-use luthier_membership::ServerMonitor;
+use futures::future::BoxFuture;
+use luthier_env::{Clock, Env, MonotonicTime, WallTime};
+use luthier_membership::{AgreedTime, ServerMonitor};
 use luthier_store::{
     Error, ErrorKind, Lease, LeaseId, Leases, RangeRequest, RangeResponse, Result, Store, StoreExt,
     StoreWrapper, Txn, TxnResponse, WrappedStore,
@@ -13,7 +14,7 @@ use luthier_store::{
 use luthier_store_raft::RaftStore;
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -103,14 +104,26 @@ impl Vitals {
     /// alone if most servers agree with it. Returns `None` while another clock is unread, or this
     /// one is wrong.
     #[cfg(feature = "controllers")]
-    pub(crate) fn clocks(&self) -> Option<std::ops::RangeInclusive<luthier_env::WallTime>> {
+    pub(crate) fn clocks(&self) -> Option<std::ops::RangeInclusive<WallTime>> {
+        self.time()?.range()
+    }
+
+    /// Returns the environment of the loops. Its wall clock shows the time in use, so the times
+    /// that they write and act on do not depend on which server leads.
+    pub(crate) fn env_of_loops(self: &Arc<Self>) -> Env {
+        self.env.with_clock(Arc::new(ClockInUse {
+            own: self.env.clock().clone(),
+            vitals: Arc::downgrade(self),
+        }))
+    }
+
+    /// Returns `None` while this server's clock is wrong.
+    fn time(&self) -> Option<AgreedTime> {
         let is_alone = self.raft.as_ref().is_some_and(|raft| raft.serves_alone());
-        let time = match self.monitor.get().filter(|_| !is_alone) {
-            Some(monitor) => monitor.time().ok()?,
-            None => self.env.wall().into(),
-        };
-        // No time has passed while a clock is unread.
-        (time.passed.0 > 0).then_some(time.passed..=time.latest)
+        match self.monitor.get().filter(|_| !is_alone) {
+            Some(monitor) => monitor.time().ok(),
+            None => Some(self.env.wall().into()),
+        }
     }
 
     /// Returns the store for the API. Once that is [enforced](Self::enforce), its requests fail
@@ -122,6 +135,28 @@ impl Vitals {
     /// Call it at the end of a start, which must succeed so that the server can wait for its clock.
     pub(crate) fn enforce(&self) {
         self.is_enforced.store(true, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug)]
+struct ClockInUse {
+    own: Arc<dyn Clock>,
+    /// An embedder may keep the loops' environment, which must not keep the store open.
+    vitals: Weak<Vitals>,
+}
+
+impl Clock for ClockInUse {
+    fn now(&self) -> MonotonicTime {
+        self.own.now()
+    }
+
+    fn wall(&self) -> WallTime {
+        let time = self.vitals.upgrade().and_then(|it| it.time());
+        time.map_or_else(|| self.own.wall(), |it| it.now)
+    }
+
+    fn sleep_until(&self, at: MonotonicTime) -> BoxFuture<'static, ()> {
+        self.own.sleep_until(at)
     }
 }
 
@@ -197,7 +232,7 @@ impl Leases for GuardedStore {
 #[cfg(all(test, feature = "controllers"))]
 mod tests {
     use super::*;
-    use luthier_env::MemoryDisk;
+    use luthier_env::{MemoryDisk, SkewedClock, VirtualClock};
     use luthier_store::MemoryStore;
     use luthier_store_raft::{Network, Options, testing::SimulatedNetwork};
 
@@ -223,6 +258,31 @@ mod tests {
         assert_eq!(first.clocks(), None);
         env.sleep(Duration::from_secs(20)).await;
         assert_eq!(first.clocks(), Some(env.wall()..=env.wall()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn loops_of_a_server_with_another_clock_keep_the_time_in_use_once_it_leads() {
+        let env = Env::simulated(1);
+        let store = Arc::new(MemoryStore::new(&env));
+        let start = async |name: &str, seconds_ahead: i64| {
+            let right = Arc::new(VirtualClock::new(env.wall()));
+            let clock = SkewedClock::new(right, seconds_ahead * 1_000_000_000);
+            let env = env.node(name, Some(Arc::new(clock)));
+            let vitals = Vitals::new(&env, store.clone(), None, name.into(), vec!["loops"]);
+            vitals.start().await;
+            vitals
+        };
+        let first = start("a", 0).await;
+        let second = start("b", 3600).await;
+        env.sleep(Duration::from_secs(10)).await;
+
+        let loops = second.env_of_loops();
+        first.stop().await;
+        env.sleep(Duration::from_secs(3600)).await;
+
+        assert!(second.may_lead("loops"));
+        assert!(loops.wall().0.abs_diff(env.wall().0) < 1_000_000_000);
+        assert_eq!(second.clocks(), Some(loops.wall()..=second.env.wall()));
     }
 
     #[tokio::test(start_paused = true)]

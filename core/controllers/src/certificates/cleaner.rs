@@ -51,7 +51,7 @@ fn expires(r: &CertificateSigningRequest) -> Option<Timestamp> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Validity {
     Valid,
-    /// It has expired on this server's clock, but perhaps not on all. Decisions about it must wait.
+    /// It has expired by the time in use, but perhaps not on all clocks. Decisions about it wait.
     InDoubt,
     /// It is deleted or due for deletion. A finalizer, or a cleaner that does not run, can keep it
     /// for any time.

@@ -17,8 +17,8 @@ const MAX_READ_GAP: Duration = Duration::from_secs(20);
 const MIN_JUMP: Duration = Duration::from_secs(10);
 /// The interval of writes among several servers, which bounds the effect of drift.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
-/// The time for which a server that is left alone still compares its clock with the last majority.
-const MAJORITY_MEMORY: Duration = Duration::from_secs(86_400);
+/// The period for which a server that is left alone still counts the last time in use.
+const MEMORY_DURATION: Duration = Duration::from_secs(86_400);
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record {
@@ -26,6 +26,8 @@ pub(super) struct Record {
     pub(super) clock: u64,
     /// As [`Reading::steady_since`]. `None` stands for the revision of this write.
     pub(super) steady_since: Option<u64>,
+    /// As [`Reading::follows`], in the unit of `clock`.
+    pub(super) follows: Option<u64>,
     pub(super) health: MachineHealth,
     /// The elections in which the server is a candidate.
     pub(super) elections: Vec<String>,
@@ -39,8 +41,8 @@ pub(super) struct View {
     /// The start of the last read that has succeeded.
     read_at: Option<MonotonicTime>,
     pub(super) others: BTreeMap<Vec<u8>, Other>,
-    /// The last time on which several servers agreed.
-    majority: Option<Sample>,
+    /// The last time that was in use among several servers.
+    remembered: Option<Sample>,
     pub(super) expects_others_since: Option<MonotonicTime>,
     pub(super) own: Option<Published>,
     pub(super) lease: Option<LeaseId>,
@@ -51,7 +53,7 @@ pub(super) struct View {
 pub(super) struct Other {
     modified: Revision,
     /// It is `None` if the age of the record is unknown.
-    pub(super) clock: Option<Sample>,
+    clock: Option<Sample>,
     pub(super) health: MachineHealth,
     pub(super) elections: Vec<String>,
     asks: bool,
@@ -105,27 +107,36 @@ impl View {
         }
     }
 
+    pub(super) fn has_read_all(&self) -> bool {
+        self.others.values().all(|it| it.clock.is_some())
+    }
+
     pub(super) fn observe_members(&mut self, is_alone: bool, now: MonotonicTime) {
         let since = self.expects_others_since.unwrap_or(now);
         self.expects_others_since = (!is_alone).then_some(since);
+        if is_alone {
+            self.remembered = None;
+        }
     }
 
-    pub(super) fn remember_majority(&mut self, wall: WallTime, now: MonotonicTime) {
-        let wall = match self.judge(wall, now) {
-            _ if self.others.is_empty() => return,
-            Verdict::Open(_) => return,
-            Verdict::Right => wall,
-            Verdict::Wrong(right) => right,
+    pub(super) fn remember_time(&mut self, wall: WallTime, now: MonotonicTime) {
+        if self.others.is_empty() || !self.has_read_all() {
+            return;
+        }
+        let wall = self.judge(wall, now).followed_time(wall).unwrap_or(wall);
+        let reading = Reading {
+            wall,
+            steady_since: 0,
+            follows: None,
         };
-        let steady_since = 0;
-        self.majority = Some(Sample(Reading { wall, steady_since }, now));
+        self.remembered = Some(Sample(reading, now));
     }
 
     pub(super) fn judge(&self, wall: WallTime, now: MonotonicTime) -> Verdict {
         let advance = |sample: Option<Sample>| sample.map(|it| it.at(now));
         let mut others = Vec::from_iter(self.others.values().map(|it| advance(it.clock)));
         if others.is_empty() {
-            let recent = self.majority.filter(|it| now - it.1 < MAJORITY_MEMORY);
+            let recent = self.remembered.filter(|it| now - it.1 < MEMORY_DURATION);
             others.extend(advance(recent).map(Some));
         }
         let is_expecting = (self.expects_others_since).is_some_and(|at| now < at + START_PATIENCE);
@@ -133,25 +144,39 @@ impl View {
             others.push(None);
         }
 
-        let steady_since = self.steady_since(wall, now).unwrap_or(u64::MAX);
-        judge(Reading { wall, steady_since }, &others)
+        let predicted = self.predicted(wall, now);
+        let own = Reading {
+            wall,
+            steady_since: predicted.map_or(u64::MAX, |it| it.steady_since),
+            follows: predicted.and_then(|it| it.follows),
+        };
+        judge(own, &others)
     }
 
-    /// Returns `None` unless this server's record still predicts its clock.
-    pub(super) fn steady_since(&self, wall: WallTime, now: MonotonicTime) -> Option<u64> {
+    /// Returns the reading that this server's record predicts, unless its clock has jumped since.
+    pub(super) fn predicted(&self, wall: WallTime, now: MonotonicTime) -> Option<Reading> {
         let predicted = self.own?.clock.at(now);
-        (distance(predicted.wall, wall) < MIN_JUMP).then_some(predicted.steady_since)
+        (distance(predicted.wall, wall) < MIN_JUMP).then_some(predicted)
     }
 
-    pub(super) fn is_write_due(&self, wall: WallTime, now: MonotonicTime) -> bool {
+    /// Returns whether this server's record shows its clock, and the time that it follows.
+    pub(super) fn has_published(&self, wall: WallTime, now: MonotonicTime) -> bool {
+        let Some(predicted) = self.predicted(wall, now) else {
+            return false;
+        };
+        match (predicted.follows, self.judge(wall, now).followed_time(wall)) {
+            (Some(published), Some(followed)) => distance(published, followed) < MIN_JUMP,
+            (published, followed) => published == followed,
+        }
+    }
+
+    pub(super) fn is_write_due(&self, now: MonotonicTime) -> bool {
         let Some(own) = self.own else {
             return true;
         };
         let is_old = now - own.clock.1 >= REFRESH_INTERVAL;
         let wants_write = |it: &Other| is_old || (it.asks && it.modified > own.modified);
-        self.must_ask
-            || self.steady_since(wall, now).is_none()
-            || self.others.values().any(wants_write)
+        self.must_ask || self.others.values().any(wants_write)
     }
 }
 
@@ -160,6 +185,7 @@ impl Record {
         let reading = Reading {
             wall: WallTime(self.clock),
             steady_since: self.steady_since.unwrap_or(modified.0),
+            follows: self.follows.map(WallTime),
         };
         Sample(reading, written)
     }
@@ -169,8 +195,10 @@ impl Sample {
     fn at(self, now: MonotonicTime) -> Reading {
         let Self(reading, taken) = self;
         let elapsed = u64::try_from((now - taken).as_nanos()).unwrap_or(u64::MAX);
+        let advance = |time: WallTime| WallTime(time.0.saturating_add(elapsed));
         Reading {
-            wall: WallTime(reading.wall.0.saturating_add(elapsed)),
+            wall: advance(reading.wall),
+            follows: reading.follows.map(advance),
             ..reading
         }
     }
@@ -188,7 +216,8 @@ mod tests {
     #[test]
     fn server_trusts_its_clock_again_once_a_joiner_has_left() {
         let env = luthier_env::Env::real();
-        let (wall, now) = (env.wall(), env.now());
+        let wall = env.wall();
+        let now = env.now();
         let mut view = View::default();
         view.observe("own", &[], now, now);
 

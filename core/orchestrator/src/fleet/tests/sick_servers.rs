@@ -516,6 +516,35 @@ fn outvoted_clock_does_not_give_the_time_while_a_sound_server_is_down() {
 }
 
 #[test]
+fn wrong_clock_removes_no_result_and_gives_way_when_the_other_server_restarts() {
+    for is_raft in [false, true] {
+        with_servers(1, is_raft, async move |mut fleet| {
+            fleet
+                .machines
+                .sicken("s2", Sickness::ClockAhead(30 * MINUTE));
+            fleet.add_server().await;
+            let client = fleet.client();
+            fleet.start_agent();
+            client.create("job", &Batch).await.unwrap();
+            fleet.sleep(30).await;
+
+            fleet.servers.remove(0).stop().await;
+            fleet.sleep(400).await;
+            let builder = Server::builder::<Batch>(&fleet.machines.boot("s1"), FIRST);
+            let _first: Server<dyn Store> = match fleet.store.clone() {
+                Some(store) => builder.with_store(store).start().await.unwrap(),
+                None => builder.start().await.unwrap().into(),
+            };
+            fleet.sleep(60).await;
+
+            assert_eq!(states(&client).await, [State::Exited(3)]);
+            assert_eq!(client.leader().await.unwrap().unwrap(), FIRST);
+            assert_eq!(health(&client).await[0], HEALTHY);
+        });
+    }
+}
+
+#[test]
 fn result_expires_late_while_two_clocks_stay_minutes_apart() {
     with_servers(1, false, async |mut fleet| {
         fleet
