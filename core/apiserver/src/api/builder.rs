@@ -18,7 +18,7 @@ use crate::{
     },
     storage::encryption::Encryptor,
 };
-use luthier_env::Env;
+use luthier_env::{Clock, Env};
 use luthier_object::kinds::Table;
 use luthier_outbound::Proxies;
 use luthier_store::Store;
@@ -78,6 +78,7 @@ pub struct Builder {
     pub(super) front_proxy: Option<FrontProxy>,
     pub(super) checks_policy_types: bool,
     pub(super) streams_lists: bool,
+    pub(super) object_clock: Option<Arc<dyn Clock>>,
     pub(super) seats: usize,
     pub(super) access: Access,
     pub(super) host: Option<Host>,
@@ -112,6 +113,7 @@ impl Builder {
             front_proxy: None,
             checks_policy_types: false,
             streams_lists: true,
+            object_clock: None,
             seats: fairness::DEFAULT_SEATS,
             access: Access::default(),
             host: None,
@@ -158,6 +160,14 @@ impl Builder {
     /// default is false. A computed kind in that group replaces it.
     pub fn with_resource_metrics(mut self, served: bool) -> Self {
         self.serves_metrics = served;
+        self
+    }
+
+    /// Sets the clock for the times in objects, such as `creationTimestamp`, so that it can be the
+    /// one that the controllers read. The default is the environment's, which always checks
+    /// credentials.
+    pub fn with_object_clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.object_clock = Some(clock);
         self
     }
 

@@ -90,6 +90,7 @@ impl Builder {
         let mut extensions = Extensions {
             enabled: take(&mut self.kinds),
             rejects_watch_lists: !self.streams_lists,
+            object_clock: self.object_clock.take(),
             ..Extensions::default()
         };
         custom::widen_to_recorded(&env, &*self.store, &mut self.additions.resources).await?;

@@ -5,7 +5,7 @@ use crate::{
     request::Identity,
     storage::{Object, Storage, View, key_of, resource_of},
 };
-use luthier_env::{Cancel, Env, Rng, lock};
+use luthier_env::{Cancel, Clock, Env, Rng, lock};
 use luthier_object::{
     kinds::{Kind, Table},
     status::{Result, Status},
@@ -22,6 +22,8 @@ type Connect = Box<dyn Fn(Identity) -> Option<kube::Client> + Send + Sync>;
 /// A plugin's access to the server: its clock, objects and authorizers, and a client.
 pub struct Context {
     pub(crate) env: Env,
+    /// The clock for the times in objects.
+    pub(crate) object_clock: Arc<dyn Clock>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) catalog: Arc<Catalog>,
     /// Cancelled at shutdown.
@@ -49,7 +51,9 @@ pub struct Context {
 impl Context {
     pub(crate) fn new(env: Env, storage: Arc<Storage>, extensions: &Extensions) -> Self {
         let plugins = || extensions.admission.iter().cloned();
+        let object_clock = extensions.object_clock.as_ref().unwrap_or(env.clock());
         Self {
+            object_clock: object_clock.clone(),
             storage,
             catalog: extensions.catalog.clone(),
             closing: Cancel::new(),
@@ -152,7 +156,7 @@ impl Context {
 
     /// Returns the time `later` from now, formatted like [`time`](Self::time).
     pub(crate) fn time_in(&self, later: Duration) -> String {
-        let seconds = (self.env.wall().0 / 1_000_000_000) as i64;
+        let seconds = (self.object_clock.wall().0 / 1_000_000_000) as i64;
         let seconds = seconds.saturating_add_unsigned(later.as_secs());
         let seconds = seconds.min(jiff::Timestamp::MAX.as_second());
         jiff::Timestamp::from_second(seconds)

@@ -20,6 +20,7 @@ pub(crate) struct Extensions {
     pub(crate) observers: Vec<Arc<dyn Observer>>,
     /// Whether the feature gate `WatchList` is off.
     pub(crate) rejects_watch_lists: bool,
+    pub(crate) object_clock: Option<Arc<dyn luthier_env::Clock>>,
     pub(crate) tasks: Vec<Task>,
 }
 

@@ -376,6 +376,10 @@ impl Components {
         env: &Env,
         mut api: luthier_apiserver::Builder,
     ) -> luthier_apiserver::Builder {
+        #[cfg(feature = "server")]
+        if let Some(vitals) = &self.vitals {
+            api = api.with_object_clock(vitals.clock_in_use());
+        }
         #[cfg(feature = "controllers")]
         {
             let creates_accounts = |o: &mut Options| o.is_enabled("serviceaccount-controller");
@@ -413,7 +417,10 @@ impl Components {
         stop: &Cancel,
     ) -> (Informers, Vec<Task<ShutdownReport>>) {
         #[cfg(feature = "server")]
-        let env = &(self.vitals.as_ref()).map_or_else(|| env.clone(), |it| it.env_of_loops());
+        let env = &match &self.vitals {
+            Some(vitals) => env.with_clock(vitals.clock_in_use()),
+            None => env.clone(),
+        };
 
         // As in Kubernetes, the manager holds the Lease and fills the caches. The scheduler shares
         // them, which saves a second copy of every pod.

@@ -176,7 +176,7 @@ async fn token_stays_while_the_steadier_of_two_clocks_is_ahead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn controllers_of_a_server_whose_clock_jumps_date_a_job_by_the_time_in_use() {
+async fn server_whose_clock_jumps_dates_a_job_by_the_time_in_use() {
     let mut servers = Servers::start(1).await;
     servers.join(servers.builder(1).without_controllers()).await;
     servers.clocks[0].jump(WEEK_NANOS);
@@ -186,15 +186,17 @@ async fn controllers_of_a_server_whose_clock_jumps_date_a_job_by_the_time_in_use
     let template = json!({ "spec": { "restartPolicy": "Never", "containers": [container] } });
     let job = json!({ "metadata": { "name": "job" }, "spec": { "template": template } });
     let job = serde_json::from_value(job).unwrap();
-    let jobs = Api::<Job>::namespaced(servers.running[1].admin(), "default");
-    jobs.create(&Default::default(), &job).await.unwrap();
+    let jobs = Api::<Job>::namespaced(servers.running[0].admin(), "default");
+    let created = jobs.create(&Default::default(), &job).await.unwrap();
     let start_time = async || jobs.get("job").await.unwrap().status?.start_time;
     let has_started = async || start_time().await.is_some();
     servers.until("the Job has started", has_started).await;
 
     let now = luthier_kube::time(servers.env.wall()).0;
-    let offset = now.duration_since(start_time().await.unwrap().0);
-    assert!(offset.unsigned_abs() < TIMEOUT, "{offset:?}");
+    for time in [created.metadata.creation_timestamp, start_time().await] {
+        let offset = now.duration_since(time.unwrap().0);
+        assert!(offset.unsigned_abs() < TIMEOUT, "{offset:?}");
+    }
     servers.stop().await;
 }
 

@@ -108,13 +108,13 @@ impl Vitals {
         self.time()?.range()
     }
 
-    /// Returns the environment of the loops. Its wall clock shows the time in use, so the times
-    /// that they write and act on do not depend on which server leads.
-    pub(crate) fn env_of_loops(self: &Arc<Self>) -> Env {
-        self.env.with_clock(Arc::new(ClockInUse {
+    /// Returns a clock that shows the time in use, for the loops and for the times in objects.
+    /// Those then do not depend on which server leads, or receives a request.
+    pub(crate) fn clock_in_use(self: &Arc<Self>) -> Arc<dyn Clock> {
+        Arc::new(ClockInUse {
             own: self.env.clock().clone(),
             vitals: Arc::downgrade(self),
-        }))
+        })
     }
 
     /// Returns `None` while this server's clock is wrong.
@@ -141,7 +141,7 @@ impl Vitals {
 #[derive(Debug)]
 struct ClockInUse {
     own: Arc<dyn Clock>,
-    /// An embedder may keep the loops' environment, which must not keep the store open.
+    /// An embedder may keep this clock in an environment, which must not keep the store open.
     vitals: Weak<Vitals>,
 }
 
@@ -276,7 +276,7 @@ mod tests {
         let second = start("b", 3600).await;
         env.sleep(Duration::from_secs(10)).await;
 
-        let loops = second.env_of_loops();
+        let loops = second.clock_in_use();
         first.stop().await;
         env.sleep(Duration::from_secs(3600)).await;
 

@@ -48,7 +48,7 @@ impl Evictor {
     /// that a successor with the same name has a later `creationTimestamp`.
     async fn target(&self, pod: &Call) -> Result<Tree> {
         let found = pod.target().await?;
-        let now = Duration::from_nanos(pod.cx.env.wall().0);
+        let now = Duration::from_nanos(pod.cx.object_clock.wall().0);
         let is_new = creation_time(&found).as_second() == now.as_secs() as i64;
         if !is_new || self.budgets(pod, &found).is_empty() {
             return Ok(found);

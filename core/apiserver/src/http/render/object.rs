@@ -137,7 +137,7 @@ impl Encoder {
     pub(super) fn write_row(&self, item: &Item, out: &mut Vec<u8>) {
         let printer = self.printer();
         let tree = item.tree();
-        let now = Timestamp::from_nanosecond(self.call.cx.env.wall().0.into());
+        let now = Timestamp::from_nanosecond(self.call.cx.object_clock.wall().0.into());
         out.extend_from_slice(br#"{"cells":"#);
         out.extend_from_slice(&printer.cells(&tree, now.unwrap_or_default()));
         if let Some(conditions) = printer.conditions(&tree) {

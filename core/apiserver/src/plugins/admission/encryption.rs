@@ -141,7 +141,7 @@ async fn is_joining(cx: &Context, credential: &[String]) -> Result<bool> {
         request
             .path(&["metadata", "annotations", REGISTERED])
             .is_none()
-            && is_current(&request, cx.env.wall())
+            && is_current(&request, cx.object_clock.wall())
             && !text(&["spec", "username"]).starts_with("system:node:")
             && credential_id(&text(&["status", "certificate"]))
                 .is_some_and(|id| credential.contains(&id))
