@@ -152,7 +152,7 @@ pub fn columns(_server: &Server, kind: &Kind) -> Arc<[u8]> {
 }
 
 pub fn cells(server: &Server, kind: &Kind, object: &Tree) -> Vec<u8> {
-    let now = jiff::Timestamp::from_nanosecond(i128::from(server.env.wall().0));
+    let now = jiff::Timestamp::from_nanosecond(i128::from(server.cx.object_clock.wall().0));
     tables::cells(kind, object, now.unwrap_or_default())
 }
 

@@ -8,7 +8,7 @@ use crate::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use luthier_apiserver::{ApiServer, Builder, Identity};
-use luthier_env::Env;
+use luthier_env::{Env, SkewedClock};
 use luthier_pki::{CertificateAuthority, CertificateTemplate};
 use luthier_store::MemoryStore;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -20,6 +20,18 @@ const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
 pub(super) fn builder() -> Builder {
     let env = Env::simulated(1);
     ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)))
+}
+
+/// Returns a server whose clock for objects is `days` ahead of its own.
+pub(super) async fn with_object_clock_ahead(days: i64) -> ApiServer {
+    let env = Env::simulated(1);
+    let clock = SkewedClock::new(env.clock().clone(), days * 86_400 * 1_000_000_000);
+    let builder = ApiServer::builder(env.clone(), Arc::new(MemoryStore::new(&env)));
+    builder
+        .with_object_clock(Arc::new(clock))
+        .build()
+        .await
+        .unwrap()
 }
 
 pub(super) fn yaml(text: &str) -> Value {
@@ -202,6 +214,22 @@ async fn token_bound_to_a_secret_is_rejected_once_the_secret_is_deleted() {
     }
     delete(&api, &format!("{secrets}/s")).await;
     assert_eq!(holder(&api, &token).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_ends_a_minute_after_a_deletion_that_the_object_clock_has_dated() {
+    for days in [7, -7] {
+        let api = with_object_clock_ahead(days).await;
+        let account = yaml("metadata: {name: p, finalizers: [example.com/keep]}");
+        write(&api, &format!("POST {ACCOUNTS}"), account).await;
+        let token = token(&api, "{}").await;
+        delete(&api, &format!("{ACCOUNTS}/p")).await;
+
+        wait(&api, 30).await;
+        assert!(holder(&api, &token).await.is_some(), "{days}");
+        wait(&api, 32).await;
+        assert_eq!(holder(&api, &token).await, None, "{days}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

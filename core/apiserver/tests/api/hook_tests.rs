@@ -423,9 +423,9 @@ async fn apply_without_a_name_updates_an_object_and_creates_none() {
 
 #[tokio::test(start_paused = true)]
 async fn component_is_healthy_while_its_lease_is_held() {
-    let api = builder().build().await.unwrap();
+    let api = crate::auth_tests::with_object_clock_ahead(-7).await;
     let env = &api.server().env;
-    let now = jiff::Timestamp::from_nanosecond(env.wall().0.into()).unwrap();
+    let now: jiff::Timestamp = api.server().time().parse().unwrap();
     let spec = json!({"holderIdentity": "a", "leaseDurationSeconds": 15,
         "renewTime": format!("{now:.6}")});
     let lease = json!({"metadata": {"name": "kube-scheduler"}, "spec": spec});

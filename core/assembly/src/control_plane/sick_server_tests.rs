@@ -14,6 +14,7 @@ use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const HOUR: Duration = Duration::from_secs(3600);
 const WEEK_NANOS: i64 = 7 * 86_400 * 1_000_000_000;
 
 /// Servers that each have a clock of their own. The first runs the controllers.
@@ -70,10 +71,9 @@ impl Servers {
         holder.unwrap_or_default()
     }
 
-    /// Creates a join token that is valid for an hour, and returns the name of its Secret.
-    async fn create_token(&self, index: usize) -> String {
-        let ttl = Some(Duration::from_secs(3600));
-        let token = self.running[index].join_token(ttl).await.unwrap();
+    /// Creates a join token on the server `index`, and returns the name of its Secret.
+    async fn create_token(&self, index: usize, ttl: Duration) -> String {
+        let token = self.running[index].join_token(Some(ttl)).await.unwrap();
         format!("bootstrap-token-{}", token.id())
     }
 
@@ -122,7 +122,7 @@ fn is_unavailable<T>(result: &kube::Result<T>) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_is_a_week_ahead_among_three_hands_over_and_writes_nothing() {
     let servers = Servers::start(3).await;
-    let token = servers.create_token(0).await;
+    let token = servers.create_token(0, HOUR).await;
     let wrong = &servers.running[0];
 
     servers.clocks[0].jump(WEEK_NANOS);
@@ -166,9 +166,21 @@ async fn token_stays_while_the_steadier_of_two_clocks_is_ahead() {
     let servers = Servers::start(2).await;
     // The first clock is then the steadier one, and on it a new token of the second has expired.
     servers.clocks[1].jump(-WEEK_NANOS);
-    let token = servers.create_token(1).await;
-    servers.until_disputed(1).await;
+    let is_read = async || {
+        servers.running[0]
+            .env()
+            .health()
+            .failure("servers")
+            .is_some()
+    };
+    servers.until("the first has read the jump", is_read).await;
 
+    let token = servers.create_token(1, HOUR).await;
+    let short = servers.create_token(1, Duration::from_secs(1)).await;
+    let is_gone = async || !servers.has_secret(0, &short).await;
+    servers.until("the cleaner has run", is_gone).await;
+
+    servers.until_disputed(1).await;
     assert!(servers.leader(1).await.starts_with("s0"));
     write(servers.running[1].admin()).await.unwrap();
     assert!(servers.has_secret(1, &token).await);

@@ -276,13 +276,13 @@ mod tests {
         let second = start("b", 3600).await;
         env.sleep(Duration::from_secs(10)).await;
 
-        let loops = second.clock_in_use();
+        let in_use = second.clock_in_use();
         first.stop().await;
         env.sleep(Duration::from_secs(3600)).await;
 
         assert!(second.may_lead("loops"));
-        assert!(loops.wall().0.abs_diff(env.wall().0) < 1_000_000_000);
-        assert_eq!(second.clocks(), Some(loops.wall()..=second.env.wall()));
+        assert!(in_use.wall().0.abs_diff(env.wall().0) < 1_000_000_000);
+        assert_eq!(second.clocks(), Some(in_use.wall()..=second.env.wall()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -104,7 +104,7 @@ fn leadership(cx: &Context, name: &str) -> Value {
     let field = |name| lease.text(lease.root(), &["spec", name]);
     let seconds = lease.path(&["spec", "leaseDurationSeconds"]);
     let seconds = seconds.and_then(|at| lease.i64(at)).unwrap_or(0);
-    let now = i128::from(cx.env.wall().0);
+    let now = i128::from(cx.object_clock.wall().0);
     let current = field("renewTime").parse().is_ok_and(|renewed: Timestamp| {
         renewed.as_nanosecond() + i128::from(seconds) * 1_000_000_000 > now
     });

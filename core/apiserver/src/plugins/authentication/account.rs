@@ -124,7 +124,7 @@ impl Verified {
                 .map_err(|status| status.message)?;
             // These texts are all that the client of a TokenReview has to distinguish the causes.
             let object = match (found, *collection == "/serviceaccounts") {
-                (Some(object), _) if object.uid() == wanted.uid && !is_deleted(&object, now) => {
+                (Some(object), _) if object.uid() == wanted.uid && !is_deleted(cx, &object) => {
                     object
                 }
                 (Some(object), true) if object.uid() != wanted.uid => {
@@ -235,8 +235,9 @@ fn is_replaced(secret: &Object, copy: &str) -> bool {
 }
 
 /// Returns whether an object's deletion is overdue, as when a finalizer holds it.
-fn is_deleted(object: &Object, now_seconds: u64) -> bool {
+fn is_deleted(cx: &Context, object: &Object) -> bool {
     object.is_terminating() && {
+        let now_seconds = cx.object_clock.wall().0 / 1_000_000_000;
         let tree = object.metadata_tree();
         let time = tree
             .text(tree.root(), &["metadata", "deletionTimestamp"])
