@@ -37,8 +37,7 @@ impl Servers {
         };
         let first = servers.builder(0).start().await.unwrap();
         servers.running.push(first);
-        let is_led = async || servers.leader(0).await.starts_with("s0");
-        servers.until("the first server leads", is_led).await;
+        servers.until_first_leads().await;
 
         for index in 1..count {
             servers.join(servers.builder(index)).await;
@@ -50,6 +49,12 @@ impl Servers {
         let invitation = self.running[0].invite_server(None).await.unwrap();
         let builder = builder.join(invitation.server).with_token(invitation.token);
         self.running.push(builder.start().await.unwrap());
+        self.until_first_leads().await;
+    }
+
+    async fn until_first_leads(&self) {
+        let is_led = async || self.leader(0).await.starts_with("s0");
+        self.until("the first server leads", is_led).await;
     }
 
     fn builder(&self, index: usize) -> Builder {
@@ -193,6 +198,7 @@ async fn server_whose_clock_jumps_dates_a_job_by_the_time_in_use() {
     servers.join(servers.builder(1).without_controllers()).await;
     servers.clocks[0].jump(WEEK_NANOS);
     servers.until_disputed(0).await;
+    write(servers.remote(0)).await.unwrap();
 
     let container = json!({ "name": "main", "image": "job" });
     let template = json!({ "spec": { "restartPolicy": "Never", "containers": [container] } });
