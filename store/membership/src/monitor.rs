@@ -49,7 +49,8 @@ const PROBE_BYTES: usize = 512;
 ///   Servers that differ from that are suspect, and a time has [passed](AgreedTime::passed) only
 ///   once it has on every clock.
 /// - A server that outlives all others counts the last time in use as the steadiest clock, for a
-///   day. So the restart of the server that gives the time does not change it.
+///   day. So the restart of the server that gives the time does not change it. If its own clock
+///   gave that time, it goes on giving [`now`](AgreedTime::now), even after a jump.
 ///
 /// # Health checks
 /// `clock` fails while this server's clock is wrong or disputed. `servers` is advisory, and fails
@@ -226,6 +227,10 @@ impl Shared {
     pub(crate) fn time(&self) -> Result<AgreedTime> {
         match self.verdict() {
             (now, Verdict::Right) => Ok(now.into()),
+            // The jump may be a correction, or the end of a suspension.
+            (now, Verdict::Open(time)) if lock(&self.view).is_left_undisputed() => {
+                Ok(AgreedTime { now, ..time })
+            }
             (_, Verdict::Open(time)) => Ok(time),
             (own, Verdict::Wrong(right)) => Err(wrong_clock(own, right)),
         }
@@ -237,9 +242,8 @@ impl Shared {
             ..MachineEvidence::default()
         };
         match self.verdict() {
-            (_, Verdict::Right) => {}
-            (own, Verdict::Open(time)) => evidence.is_clock_disputed = !agree(own, time.now),
             (own, Verdict::Wrong(right)) => evidence.clock_offset = distance(own, right),
+            (own, verdict) => evidence.is_clock_disputed = verdict.followed_time(own).is_some(),
         }
         evidence.health()
     }
@@ -264,12 +268,11 @@ impl Shared {
         loop {
             self.observe_disk();
             let round = env.timeout(ROUND_TIMEOUT, self.round()).await;
-            let (wrong, disputed) = match self.verdict() {
-                (own, Verdict::Wrong(right)) => (Some(wrong_clock(own, right)), None),
-                (own, Verdict::Open(time)) if !agree(own, time.now) => {
-                    (None, Some(disputed_clock(own, time.now)))
-                }
-                _ => (None, None),
+            let (own, verdict) = self.verdict();
+            let followed = verdict.followed_time(own);
+            let (wrong, disputed) = match verdict {
+                Verdict::Wrong(right) => (Some(wrong_clock(own, right)), None),
+                _ => (None, followed.map(|it| disputed_clock(own, it))),
             };
             report(&clock, wrong.as_ref().map(Error::reason));
             report(&dispute, disputed.as_ref().map(Error::reason));
@@ -436,8 +439,9 @@ fn wrong_clock(own: WallTime, others: WallTime) -> Error {
 }
 
 fn disputed_clock(own: WallTime, used: WallTime) -> Error {
-    let rest = "the one in use; correct whichever is wrong, as no time has a majority. Restart \
-                this server only if its clock is right and the others are gone for good";
+    let rest = "the time that the servers have been using; correct whichever is wrong, as no time \
+                has a majority. Restart this server only if its clock is right and the others are \
+                gone for good";
     clock_error(own, used, rest)
 }
 

@@ -119,6 +119,7 @@ impl Vitals {
 
     /// Returns `None` while this server's clock is wrong.
     fn time(&self) -> Option<AgreedTime> {
+        // The monitor counts a removed member until its record has expired.
         let is_alone = self.raft.as_ref().is_some_and(|raft| raft.serves_alone());
         match self.monitor.get().filter(|_| !is_alone) {
             Some(monitor) => monitor.time().ok(),

@@ -98,6 +98,48 @@ async fn follower_leads_at_once_and_trusts_its_own_clock_after_a_day() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn undisputed_server_follows_a_jump_of_its_clock_once_it_is_alone() {
+    for offset in [WEEK_NANOS, -WEEK_NANOS] {
+        let [gone, staying] = machines(["gone", "staying"]);
+        let first = gone.start().await;
+        let second = staying.start().await;
+        gone.sleep(10).await;
+        first.stop().await;
+        gone.sleep(1).await;
+
+        staying.clock.jump(offset);
+        for _ in 0..60 {
+            let time = second.time().unwrap();
+            let walls = [gone.env.wall(), staying.env.wall()];
+            assert_eq!(time.now, staying.env.wall());
+            assert_eq!(Some(time.passed), walls.into_iter().min());
+            assert_eq!(Some(time.latest), walls.into_iter().max());
+            gone.sleep(1).await;
+        }
+
+        // A second clock shows whether the jump was right.
+        let first = gone.start().await;
+        gone.assert_followed_by(&second, 30).await;
+        assert!(gone.gives_time_to(&first));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn disputed_server_keeps_the_time_in_use_when_its_clock_jumps_again() {
+    let [gone, staying] = machines(["gone", "staying"]);
+    let first = gone.start().await;
+    let second = staying.start().await;
+    gone.sleep(10).await;
+    staying.clock.jump(WEEK_NANOS);
+    gone.sleep(10).await;
+
+    first.stop().await;
+    gone.sleep(1).await;
+    staying.clock.jump(WEEK_NANOS);
+    gone.assert_followed_by(&second, 30).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn server_that_returns_with_a_more_distant_time_does_not_give_the_time() {
     let [restarted, staying] = machines(["restarted", "staying"]);
     staying.clock.jump(WEEK_NANOS);

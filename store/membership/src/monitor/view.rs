@@ -43,6 +43,8 @@ pub(super) struct View {
     pub(super) others: BTreeMap<Vec<u8>, Other>,
     /// The last time that was in use among several servers.
     remembered: Option<Sample>,
+    /// Whether this server's clock differed from that time.
+    was_disputed: bool,
     pub(super) expects_others_since: Option<MonotonicTime>,
     pub(super) own: Option<Published>,
     pub(super) lease: Option<LeaseId>,
@@ -123,13 +125,19 @@ impl View {
         if self.others.is_empty() || !self.has_read_all() {
             return;
         }
-        let wall = self.judge(wall, now).followed_time(wall).unwrap_or(wall);
+        let followed = self.judge(wall, now).followed_time(wall);
+        self.was_disputed = followed.is_some();
         let reading = Reading {
-            wall,
+            wall: followed.unwrap_or(wall),
             steady_since: 0,
             follows: None,
         };
         self.remembered = Some(Sample(reading, now));
+    }
+
+    /// Returns whether this server is alone, and the others did not dispute its clock.
+    pub(super) fn is_left_undisputed(&self) -> bool {
+        self.others.is_empty() && !self.was_disputed
     }
 
     pub(super) fn judge(&self, wall: WallTime, now: MonotonicTime) -> Verdict {
