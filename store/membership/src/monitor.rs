@@ -49,8 +49,10 @@ const PROBE_BYTES: usize = 512;
 ///   Servers that differ from that are suspect, and a time has [passed](AgreedTime::passed) only
 ///   once it has on every clock.
 /// - A server that outlives all others counts the last time in use as the steadiest clock, for a
-///   day. So the restart of the server that gives the time does not change it. If its own clock
-///   gave that time, it goes on giving [`now`](AgreedTime::now), even after a jump.
+///   day. So the restart of the server that gives the time does not change it.
+/// - If that server's clock was undisputed, it gives [`now`](AgreedTime::now) even after a jump,
+///   until another server returns. The jump still makes it suspect, and the remembered time still
+///   decides between the two clocks.
 ///
 /// # Health checks
 /// `clock` fails while this server's clock is wrong or disputed. `servers` is advisory, and fails

@@ -165,7 +165,7 @@ impl Builder {
 
     /// Sets the clock for the times in objects, such as `creationTimestamp`, so that it can be the
     /// one that the controllers read. The default is the environment's clock. Tokens are always
-    /// issued, and the validity of credentials is always checked, by the environment's clock.
+    /// issued, and a credential's period of validity is always checked, by the environment's clock.
     pub fn with_object_clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.object_clock = Some(clock);
         self
